@@ -36,10 +36,12 @@ pub(crate) fn ratios(measures: &[(&str, Measure)]) -> String {
          <text x=\"20\" y=\"50\" fill=\"#57606a\">Shorter is better. Bars are medians, and thin lines show the range of the rounds.</text>\n"
     );
     legend(&mut svg);
-    let (top, bottom) = (HEAD_PX, height - FOOT_PX + 6.0);
+    let top = HEAD_PX;
+    let bottom = height - FOOT_PX + 6.0;
     for ratio in [0.0, 0.25, 0.5, 0.75, 1.0] {
         let (colour, dashes) = if ratio < 1.0 { ("#d8dee4", "2 3") } else { ("#57606a", "none") };
-        let (x, label) = (x_of(ratio), if ratio < 1.0 { ratio.to_string() } else { "best peer".to_owned() });
+        let x = x_of(ratio);
+        let label = if ratio < 1.0 { ratio.to_string() } else { "best peer".to_owned() };
         // Writing to a string cannot fail.
         let _ = writeln!(
             svg,
@@ -48,7 +50,8 @@ pub(crate) fn ratios(measures: &[(&str, Measure)]) -> String {
             bottom + 16.0,
         );
     }
-    let (mut y, mut table) = (HEAD_PX, "");
+    let mut y = HEAD_PX;
+    let mut table = "";
     for (title, measure, ratio) in rows {
         if title != table {
             table = title;
@@ -77,7 +80,9 @@ fn legend(svg: &mut String) {
 
 fn row(svg: &mut String, y: f64, measure: &Measure, ratio: Spread) {
     let colour = if ratio.median <= 1.0 { BETTER } else { WORSE };
-    let (bar, middle, baseline) = (y + (ROW_PX - BAR_PX) / 2.0, y + ROW_PX / 2.0, y + ROW_PX / 2.0 + 4.5);
+    let bar = y + (ROW_PX - BAR_PX) / 2.0;
+    let middle = y + ROW_PX / 2.0;
+    let baseline = y + ROW_PX / 2.0 + 4.5;
     let end = x_of(ratio.median);
     let _ = writeln!(
         svg,

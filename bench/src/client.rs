@@ -98,7 +98,8 @@ impl Client {
         stop_after: StopAfter,
     ) -> anyhow::Result<LoopResult> {
         let began = Instant::now();
-        let (mut operations, mut next) = (0, 0);
+        let mut operations = 0;
+        let mut next = 0;
         let mut is_sending = true;
         let mut active: Vec<usize> = (0..self.connections.len()).collect();
         let mut last_reply_at = Instant::now();
@@ -192,7 +193,8 @@ impl Client {
             Ok(_) | Err(rustix::io::Errno::INTR) => {}
             Err(error) => return Err(error.into()),
         }
-        let (mut ready, mut count) = (Vec::with_capacity(events.len()), 0);
+        let mut ready = Vec::with_capacity(events.len());
+        let mut count = 0;
         for event in &events {
             let at = usize::try_from(event.data.u64())?;
             let connection = self.connections.get_mut(at).context("no such connection")?;

@@ -147,7 +147,9 @@ pub(crate) fn plain(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
 /// CPU usage at that throughput.
 pub(crate) fn threads(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
     let load = Request::Mix(1).load();
-    let (mut costs, mut rates, mut shares) = (Vec::new(), Vec::new(), Vec::new());
+    let mut costs = Vec::new();
+    let mut rates = Vec::new();
+    let mut shares = Vec::new();
     for (threads, name) in [(1, "1 thread"), (2, "2 threads"), (4, "4 threads")] {
         let servers = bench.start(&STANDALONE, ServerConfig { threads, ..ServerConfig::DEFAULT })?;
         fill(&servers, load)?;
@@ -163,7 +165,8 @@ pub(crate) fn threads(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
         let mut share = Measure::new(format!("{name}: % of a CPU that the client takes for it"));
         for (round, server) in interleave(&servers, bench.rounds(3)) {
             let mut client = server.client(CONNECTIONS, seed(round))?;
-            let (before, began) = (cpu_ns(std::process::id())?, Instant::now());
+            let before = cpu_ns(std::process::id())?;
+            let began = Instant::now();
             let result = client.closed_loop(load, 16, StopAfter::Time(bench.duration))?;
             let client_cpu_ns = cpu_ns(std::process::id())? - before;
             rate.record(server.kind.name(), result.operations as f64 / result.elapsed.as_secs_f64() / 1e3);
@@ -182,7 +185,8 @@ fn at_both_depths(requests: &[Request]) -> Vec<Row> {
 
 /// Measures each row on all servers. Refills them only if a row needs different data than the previous one.
 fn measure(bench: &Bench<'_>, servers: &[Server], rows: &[Row]) -> anyhow::Result<Vec<Measure>> {
-    let (mut measures, mut filled) = (Vec::new(), None);
+    let mut measures = Vec::new();
+    let mut filled = None;
     for row in rows.iter().filter(|row| bench.is_selected(&row.name())) {
         let Row { load, depth, goal, .. } = *row;
         if filled.replace(load.fill_load()) != Some(load.fill_load()) {
@@ -200,7 +204,8 @@ fn measure(bench: &Bench<'_>, servers: &[Server], rows: &[Row]) -> anyhow::Resul
                 StopAfter::Time(bench.duration)
             };
             let replica = server.replica_pid.filter(|_| server.kind == Kind::RingmasterInSync);
-            let (replica_before, before) = (replica.map(cpu_ns).transpose()?, cpu_ns(server.pid)?);
+            let replica_before = replica.map(cpu_ns).transpose()?;
+            let before = cpu_ns(server.pid)?;
             let operations = client.closed_loop(load, depth, stop_after)?.operations;
             measure.record(server.kind.name(), per(cpu_ns(server.pid)? - before, operations) / 1e3);
             if let Some((pid, before)) = replica.zip(replica_before) {

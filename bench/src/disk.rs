@@ -35,7 +35,8 @@ pub(crate) fn writes(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
 
 /// The 99th percentile of latency during back-to-back snapshots, and without snapshots.
 pub(crate) fn snapshot(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
-    let (idle, during) = ("at rest", "during a snapshot");
+    let idle = "at rest";
+    let during = "during a snapshot";
     let load = load_with_keys(Request::Mix(1), FITTING_KEYS);
     let servers = bench.start(&[Kind::RingmasterVolume, Kind::Valkey], ServerConfig::DEFAULT)?;
     fill(&servers, load)?;

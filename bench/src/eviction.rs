@@ -166,7 +166,8 @@ impl CacheClient {
 
     /// GETs the keys at the given rate, and sets those that are missing. Returns whether each request was a hit.
     pub(crate) fn replay(&mut self, keys: &[u64], requests_per_second: u32) -> anyhow::Result<Vec<bool>> {
-        let (began, mut hits) = (Instant::now(), Vec::new());
+        let began = Instant::now();
+        let mut hits = Vec::new();
         for (batch, number) in keys.chunks(BATCH).zip(0u32..) {
             let due = Duration::from_secs(1) * number * BATCH as u32 / requests_per_second;
             std::thread::sleep(due.saturating_sub(began.elapsed()));
@@ -208,7 +209,8 @@ impl CacheClient {
 
     /// Reads the reply to a GET.
     fn read_is_hit(&mut self, key: u64) -> anyhow::Result<bool> {
-        let (line, bytes) = (self.read_line()?, (self.sizes)(key));
+        let line = self.read_line()?;
+        let bytes = (self.sizes)(key);
         if line == "$-1" {
             return Ok(false);
         }
@@ -234,7 +236,8 @@ mod tests {
     fn access_patterns_have_the_documented_distributions() {
         let distinct = |pattern: AccessPattern| pattern.keys(100_000).into_iter().collect::<BTreeSet<u64>>().len();
         assert_eq!(distinct(AccessPattern::Loop), 30_000);
-        let (zipf, once) = (distinct(AccessPattern::Zipf), distinct(AccessPattern::OneHitWonders));
+        let zipf = distinct(AccessPattern::Zipf);
+        let once = distinct(AccessPattern::OneHitWonders);
         assert!(once > 40_000 && zipf < 30_000, "{once} and {zipf} different keys");
         let first = AccessPattern::Zipf.keys(100_000).into_iter().filter(|key| *key == 0).count();
         assert!((6_000..10_000).contains(&first), "the most popular key came {first} times");

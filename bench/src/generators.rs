@@ -21,7 +21,9 @@ const RATES: [u64; 2] = [100_000, 600_000];
 pub(crate) fn valkey_benchmark(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
     let strings = [(Request::Set, 1), (Request::Set, 16), (Request::Get, 1), (Request::Get, 16)];
     let others = [Request::Incr, Request::Hset, Request::Lpush, Request::Zadd].map(|request| (request, 16));
-    let (mut measures, mut servers, mut filled) = (Vec::new(), Vec::new(), None);
+    let mut measures = Vec::new();
+    let mut servers = Vec::new();
+    let mut filled = None;
     for (request, depth) in [strings, others].concat() {
         let mut measure = Measure::new_cost(format!("{}, P={depth}", request.name()), goal(request, depth));
         if !bench.is_selected(&measure.name) {
@@ -70,10 +72,13 @@ pub(crate) fn library(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
 
 /// Sends the requests numbered from `first` for `duration`. Returns how many it sent.
 fn run_library_client(client: &redis::Client, load: Load, first: u64, duration: Duration) -> anyhow::Result<u64> {
-    let (mut connection, began, mut count) = (client.get_connection()?, Instant::now(), 0);
+    let mut connection = client.get_connection()?;
+    let began = Instant::now();
+    let mut count = 0;
     while began.elapsed() < duration {
         let (request, number) = load.draw(first + count);
-        let (key, (head, letters)) = (key_of(number), value_of(number, load.value_bytes));
+        let key = key_of(number);
+        let (head, letters) = value_of(number, load.value_bytes);
         let value = [&head[..], letters].concat();
         if request == Request::Set {
             let () = connection.set(&key[..], value)?;

@@ -154,7 +154,8 @@ impl Load {
 
     fn encode_resp(self, number: u64, out: &mut Vec<u8>) -> ExpectedReply {
         let (request, key) = self.draw(number);
-        let (name, element) = (&key_of(key), number / self.keys % ELEMENTS);
+        let name = &key_of(key);
+        let element = number / self.keys % ELEMENTS;
         let (args, expect): (&[&[u8]], ExpectedReply) = match request {
             Request::Set => return self.encode_set(key, &[], out),
             Request::SetWithExpiry => return self.encode_set(key, &[b"EX", b"86400"], out),
@@ -253,7 +254,8 @@ impl ExpectedReply {
                 },
             },
             Self::Value(key, bytes) => {
-                let ((name, letters), length) = (value_of(key, bytes), decimal(bytes as u64));
+                let (name, letters) = value_of(key, bytes);
+                let length = decimal(bytes as u64);
                 match protocol {
                     Protocol::Resp => match_prefix(input, &[b"$", &length, b"\r\n", &name, letters, b"\r\n"]),
                     Protocol::Http { .. } => http_response(input, b"200", &[&name, letters]),
@@ -344,8 +346,10 @@ pub(crate) fn scrambled(number: u64) -> u64 {
 /// Draws a rank from 1 to `ranks` by inverting the integral of Zipf's law. A table of ten million cumulative weights
 /// would stall the client on cache misses.
 fn zipf_rank(number: u64, ranks: u64) -> u64 {
-    let (share, power) = (scrambled(number) as f64 / u64::MAX as f64, 1.0 - ZIPF_EXPONENT);
-    let (first, last) = (0.5f64.powf(power), (ranks as f64 + 0.5).powf(power));
+    let share = scrambled(number) as f64 / u64::MAX as f64;
+    let power = 1.0 - ZIPF_EXPONENT;
+    let first = 0.5f64.powf(power);
+    let last = (ranks as f64 + 0.5).powf(power);
     ((first + share * (last - first)).powf(power.recip()) + 0.5) as u64
 }
 
@@ -365,7 +369,8 @@ fn element_of(number: u64) -> [u8; 16] {
 
 /// The value for a key number, `bytes` long, in two parts. The first part is the key, which makes the value unique.
 pub(crate) fn value_of(number: u64, bytes: usize) -> ([u8; 16], &'static [u8]) {
-    let (key, from) = (key_of(number), number as usize % LETTER_OFFSETS);
+    let key = key_of(number);
+    let from = number as usize % LETTER_OFFSETS;
     (key, LETTERS.get(from..from + bytes.saturating_sub(key.len())).unwrap_or_default())
 }
 

@@ -146,8 +146,10 @@ fn main() -> anyhow::Result<()> {
         .collect();
     let mut versions = kinds.iter().map(|kind| programs.version(*kind)).collect::<anyhow::Result<Vec<_>>>()?;
     versions.dedup();
-    let (rounds, duration) = (options.rounds.or(options.quick.then_some(2)), Duration::from_millis(options.span_ms));
-    let (keys, traces) = (options.keys, options.traces.as_deref());
+    let rounds = options.rounds.or(options.quick.then_some(2));
+    let duration = Duration::from_millis(options.span_ms);
+    let keys = options.keys;
+    let traces = options.traces.as_deref();
     let bench = Bench {
         programs: &programs,
         kinds: &kinds,

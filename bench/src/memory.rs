@@ -46,7 +46,8 @@ pub(crate) fn per_item(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
 }
 
 fn growth(server: &Server, requests: &[Request]) -> anyhow::Result<f64> {
-    let (mut client, items) = (server.client(4, 1)?, Request::Set.load().keys);
+    let mut client = server.client(4, 1)?;
+    let items = Request::Set.load().keys;
     let mut create = |count| {
         requests
             .iter()

@@ -182,7 +182,8 @@ impl Target<'_> {
             Entry::Http => {
                 let port = self.deployment.port(Entry::Http)?;
                 let mut client = Client::connect(port, deployment::HTTP, column.clients, seed(round))?;
-                let (load, stop) = (self.load(column.request), StopAfter::Time(self.bench.duration));
+                let load = self.load(column.request);
+                let stop = StopAfter::Time(self.bench.duration);
                 return Ok(client.closed_loop(load, column.depth, stop)?.operations);
             }
             Entry::Both => vec![Entry::Primary, Entry::Replica],
@@ -200,7 +201,8 @@ impl Target<'_> {
     }
 
     fn start_clients(&self, entry: Entry, column: &Column, requests: usize, round: usize) -> anyhow::Result<Child> {
-        let (port, load) = (self.deployment.port(entry)?, self.load(column.request));
+        let port = self.deployment.port(entry)?;
+        let load = self.load(column.request);
         let mut command = Command::new(&self.bench.programs.valkey_benchmark);
         command.args(["-h", "127.0.0.1", "-p", &port.to_string(), "-q", "--seed", &(round + 1).to_string()]);
         command.args(["-r", &load.keys.to_string(), "-d", &load.value_bytes.to_string()]);

@@ -113,7 +113,8 @@ fn rows(all: &[Results]) -> impl Iterator<Item = Measure> {
 }
 
 fn replace_section(page: &str, name: &str, section: &str) -> anyhow::Result<String> {
-    let (begin, end) = (format!("<!-- bench: {name} -->\n"), "<!-- end -->");
+    let begin = format!("<!-- bench: {name} -->\n");
+    let end = "<!-- end -->";
     let (before, rest) = page.split_once(&begin).with_context(|| format!("the page has no place for {name}"))?;
     let (_, after) = rest.split_once(end).with_context(|| format!("the place for {name} does not end"))?;
     Ok(format!("{before}{begin}\n{section}\n{end}{after}"))

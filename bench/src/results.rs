@@ -53,7 +53,8 @@ impl Spread {
     pub(crate) fn of(values: impl Iterator<Item = f64>) -> Option<Self> {
         let mut values: Vec<f64> = values.collect();
         values.sort_by(f64::total_cmp);
-        let (min, max) = (*values.first()?, *values.last()?);
+        let min = *values.first()?;
+        let max = *values.last()?;
         let middle = values.len() / 2;
         let upper = *values.get(middle)?;
         let lower = if values.len().is_multiple_of(2) { *values.get(middle - 1)? } else { upper };
@@ -99,7 +100,8 @@ impl Measure {
 
     /// Divides a server's value in each round by the baseline's value in the same round.
     pub(crate) fn ratio(&self, server: &str, baseline: &str) -> Option<Spread> {
-        let (values, others) = (self.rounds.get(server)?, self.rounds.get(baseline)?);
+        let values = self.rounds.get(server)?;
+        let others = self.rounds.get(baseline)?;
         Spread::of(values.iter().zip(others).map(|(value, other)| value / other))
     }
 }

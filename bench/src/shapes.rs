@@ -68,8 +68,9 @@ fn growth(server: &Server, items: u64, call: &str) -> anyhow::Result<[f64; 2]> {
         let info: redis::InfoDict = redis::cmd("INFO").arg("memory").query(&mut connection)?;
         anyhow::Ok([rss_bytes(server.pid)?, info.get("used_memory").context("INFO lacks used_memory")?])
     };
-    let (first, batches) = (items / 4 / BATCH_ITEMS, items / BATCH_ITEMS);
-    let ([resident, counted], [resident_after, counted_after]) =
-        (sizes_after(0..first)?, sizes_after(first..first + batches)?);
+    let first = items / 4 / BATCH_ITEMS;
+    let batches = items / BATCH_ITEMS;
+    let [resident, counted] = sizes_after(0..first)?;
+    let [resident_after, counted_after] = sizes_after(first..first + batches)?;
     Ok([resident_after.saturating_sub(resident), counted_after.saturating_sub(counted)].map(|bytes| per(bytes, items)))
 }

@@ -48,7 +48,8 @@ fn sweep(bench: &Bench<'_>, rounds: usize) -> anyhow::Result<Vec<Measure>> {
     let servers = bench.start(&[Kind::Ringmaster, Kind::Before, Kind::Valkey], config)?;
     let known: Vec<BTreeSet<String>> =
         in_parallel(&servers, |server| Ok(redis::cmd("COMMAND").arg("LIST").query(&mut server.connect()?)?))?;
-    let (mut measures, mut set_ups) = (Vec::new(), BTreeMap::new());
+    let mut measures = Vec::new();
+    let mut set_ups = BTreeMap::new();
     for row in rows::all()? {
         // Only a competitor may lack a command. Ringmaster is then measured alone.
         let able = servers.iter().zip(&known).filter(|(server, known)| {
@@ -69,15 +70,18 @@ fn sweep(bench: &Bench<'_>, rounds: usize) -> anyhow::Result<Vec<Measure>> {
 
 /// Replaces the server's data with the row's, and checks that the request succeeds and has a steady state.
 fn prepare<'a>(server: &'a Server, set_up: &Commands, row: &Row, size: usize) -> anyhow::Result<Prepared<'a>> {
-    let (mut client, mut connection) = (server.client(1, 1)?, server.connect()?);
+    let mut client = server.client(1, 1)?;
+    let mut connection = server.connect()?;
     server.flush()?;
     client.closed_loop(set_up, 1, StopAfter::Count(1)).context("set-up")?;
     let dump: Vec<u8> =
         if row.request.contains("$dump") { redis::cmd("DUMP").arg("a").query(&mut connection)? } else { Vec::new() };
     let request = Commands::expand(row.request, size, &dump);
     let mut send = || anyhow::Ok(client.closed_loop(&request, 1, StopAfter::Count(1))?.elapsed);
-    let (first, before) = (send()?, data_sizes(&mut connection)?);
-    let (latency, after) = (first.min(send()?).min(send()?), data_sizes(&mut connection)?);
+    let first = send()?;
+    let before = data_sizes(&mut connection)?;
+    let latency = first.min(send()?).min(send()?);
+    let after = data_sizes(&mut connection)?;
     anyhow::ensure!(before == after, "the request has no steady state: the sizes went from {before:?} to {after:?}");
     Ok(Prepared { server, request, latency })
 }
@@ -96,14 +100,17 @@ fn measure(bench: &Bench<'_>, all: &[Prepared<'_>], rounds: usize, mut measure: 
 
 /// The CPU time of the primary and the replica for one request.
 fn cost_us(Prepared { server, request, .. }: &Prepared<'_>, depth: usize, duration: Duration) -> anyhow::Result<f64> {
-    let (mut client, mut connection) = (server.client(1, 1)?, server.connect()?);
+    let mut client = server.client(1, 1)?;
+    let mut connection = server.connect()?;
     let replica = server.replica_pid.context("the server has no replica")?;
     let mut settled_cpu_ns = || {
         wait_for_replica(&mut connection)?;
         anyhow::Ok(cpu_ns(server.pid)? + cpu_ns(replica)?)
     };
     client.closed_loop(request, depth, StopAfter::Count(depth as u64))?;
-    let (before, began, mut operations) = (settled_cpu_ns()?, Instant::now(), 0);
+    let before = settled_cpu_ns()?;
+    let began = Instant::now();
+    let mut operations = 0;
     while operations == 0 || began.elapsed() < duration {
         operations += client.closed_loop(request, depth, StopAfter::Count(depth as u64))?.operations;
     }

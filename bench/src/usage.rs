@@ -22,7 +22,8 @@ pub(crate) fn thread_cpu_ns(pid: u32, prefix: &str) -> anyhow::Result<u64> {
 
 /// Sleeps for `duration`, and returns each process's CPU usage in that time, in percent of one CPU.
 pub(crate) fn cpu_percent(pids: &[u32], duration: Duration) -> anyhow::Result<Vec<f64>> {
-    let (began, before) = (Instant::now(), Vec::from_iter(pids.iter().map(|pid| cpu_ns(*pid))));
+    let began = Instant::now();
+    let before = Vec::from_iter(pids.iter().map(|pid| cpu_ns(*pid)));
     std::thread::sleep(duration);
     let percent = |ns: u64| ns as f64 / 1e7 / began.elapsed().as_secs_f64();
     pids.iter().zip(before).map(|(pid, before)| Ok(percent(cpu_ns(*pid)?.saturating_sub(before?)))).collect()

@@ -131,8 +131,10 @@ impl fmt::Display for Tally {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut latencies_ms = self.latencies_ms.clone();
         latencies_ms.sort_by(f64::total_cmp);
-        let (answers, median_ms) = (latencies_ms.len(), latencies_ms.get(latencies_ms.len() / 2).unwrap_or(&f64::NAN));
-        let (gap_s, errors) = (self.longest_gap.as_secs_f64(), self.errors.len());
+        let answers = latencies_ms.len();
+        let median_ms = latencies_ms.get(latencies_ms.len() / 2).unwrap_or(&f64::NAN);
+        let gap_s = self.longest_gap.as_secs_f64();
+        let errors = self.errors.len();
         write!(f, "{answers} answers, median {median_ms:.2} ms, none for {gap_s:.1} s at most; {errors} errors")?;
         self.errors.first().map_or(Ok(()), |first| write!(f, " {first:.160}"))
     }

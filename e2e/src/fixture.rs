@@ -151,7 +151,8 @@ impl Fixture {
     /// Whether the shared cluster was left with another number of shards, or was created with another sync rate, which
     /// a member cannot change. Recreating the cluster is faster than migrating its slots back.
     fn needs_recreation(&self, object: &Value) -> bool {
-        let (spec, status) = (&object["spec"], &object["status"]);
+        let spec = &object["spec"];
+        let status = &object["status"];
         let speed = &spec["maintenance"]["syncBytesPerSecond"];
         let is_limited = speed.as_str().is_some_and(|speed| !speed.is_empty());
         spec["shards"] != SHARDS
@@ -200,7 +201,8 @@ impl Fixture {
 
     /// Like [`Self::preload`], for any Redis-compatible cluster behind the Service `host`.
     pub async fn preload_host(&self, host: &str, keys: u64, action: &str) -> Result<()> {
-        let (keys, bytes) = (keys.to_string(), self.settings.value_bytes.to_string());
+        let keys = keys.to_string();
+        let bytes = self.settings.value_bytes.to_string();
         let pod = self.ledger_pod(&[]).await?;
         let output = run(
             "kubectl",

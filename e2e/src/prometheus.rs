@@ -72,7 +72,8 @@ impl Prometheus {
 
     /// Returns the labels of each series in the query's result.
     pub async fn query(&self, expression: &str) -> Result<Vec<Value>> {
-        let (url, query) = (format!("http://{}/api/v1/query", self.address), format!("query={expression}"));
+        let url = format!("http://{}/api/v1/query", self.address);
+        let query = format!("query={expression}");
         let response = run("curl", &["-sS", "--max-time", "10", "--data-urlencode", &query, &url]).await?;
         let response: Value = serde_json::from_str(&response)?;
         ensure!(response["status"] == "success", "{expression}: {response}");
@@ -86,7 +87,8 @@ impl Prometheus {
         let mut empty = Vec::new();
         for panel in dashboard["panels"].as_array().context("the dashboard has no panels")? {
             for target in panel["targets"].as_array().into_iter().flatten() {
-                let (query, legend) = (target["expr"].as_str().unwrap_or_default(), &target["legendFormat"]);
+                let query = target["expr"].as_str().unwrap_or_default();
+                let legend = &target["legendFormat"];
                 let query = query.replace("$namespace", NAMESPACE).replace("$cachecluster", cluster);
                 let found = self.query(&query.replace("$__rate_interval", "1m")).await?;
                 if found.is_empty() && !ERROR_METRICS.iter().any(|metric| query.contains(metric)) {
@@ -202,10 +204,12 @@ async fn write_targets(component: &str, api: &str, folder: &Path) -> Result<()> 
 
 /// A pod's scrape target, with the labels that the chart's monitors would add.
 fn target(pod: &Value, api: &str) -> Option<Value> {
-    let (metadata, containers) = (&pod["metadata"], pod["spec"]["containers"].as_array()?);
+    let metadata = &pod["metadata"];
+    let containers = pod["spec"]["containers"].as_array()?;
     let ports = containers.iter().filter_map(|container| container["ports"].as_array()).flatten();
     let port = ports.into_iter().find(|port| port["name"] == "http")?["containerPort"].as_u64()?;
-    let (namespace, name) = (metadata["namespace"].as_str()?, metadata["name"].as_str()?);
+    let namespace = metadata["namespace"].as_str()?;
+    let name = metadata["name"].as_str()?;
     let path = format!("/api/v1/namespaces/{namespace}/pods/{name}:{port}/proxy/metrics");
     let mut labels = json!({ "__metrics_path__": path, "namespace": namespace, "pod": name });
     if metadata["labels"]["app.kubernetes.io/component"] == "cache" {

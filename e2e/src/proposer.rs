@@ -64,7 +64,8 @@ impl Proposer {
 /// The token of the ring's newest generation.
 async fn token(fixture: &Fixture) -> Result<String> {
     let secrets = Api::<Secret>::namespaced(fixture.kubernetes.client.clone(), NAMESPACE);
-    let (all, prefix) = (secrets.list(&ListParams::default()).await?, format!("{}-ring-", fixture.cache.name));
+    let all = secrets.list(&ListParams::default()).await?;
+    let prefix = format!("{}-ring-", fixture.cache.name);
     let ring_secrets = all.into_iter().filter(|secret| secret.name_any().starts_with(&prefix));
     let tokens = ring_secrets.filter_map(|secret| Some((secret.creation_timestamp(), secret.data?.remove("token")?.0)));
     let (_, token) = tokens.max().context("no Secret has the ring's token")?;

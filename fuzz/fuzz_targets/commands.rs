@@ -12,7 +12,8 @@ use ringmaster_ring::{Database, Slot};
 
 fuzz_target!(|input: &[u8]| {
     let config = || EngineConfig { hash_seed: [3, 4], ..EngineConfig::default() };
-    let (engine, copy) = (Engine::new(config()), Engine::new(config()));
+    let engine = Engine::new(config());
+    let copy = Engine::new(config());
     let ctx =
         Ctx { now: UnixMs(1_700_000_000_000), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
     let mut source = Source(input);

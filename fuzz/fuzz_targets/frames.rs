@@ -9,7 +9,8 @@ const BYTES_MAX: usize = 64;
 
 /// The frames up to the first invalid one, with the pieces of a stream joined, and whether all bytes were valid.
 fn decode(bytes: &[u8], step: usize) -> (Vec<(Kind, Vec<u8>)>, bool) {
-    let (mut decoder, mut frames) = (Decoder::default(), Vec::<(Kind, Vec<u8>)>::new());
+    let mut decoder = Decoder::default();
+    let mut frames = Vec::<(Kind, Vec<u8>)>::new();
     decoder.bytes_max = BYTES_MAX;
     let is_valid = bytes.chunks(step).all(|piece| {
         let fed = decoder.feed(piece, |kind, payload| {

@@ -6,13 +6,16 @@
 use libfuzzer_sys::fuzz_target;
 use ringmaster_engine::memcached::{Arrival, FrameLimits, Framer, Request, ValueBlock, Words, binary};
 use ringmaster_engine::{Ctx, Engine, EngineConfig, ReplyBuf, UnixMs, lookup};
-use ringmaster_ring::{Database};
+use ringmaster_ring::Database;
 
 const LIMITS: FrameLimits = FrameLimits { line_bytes_max: 1 << 14, data_bytes_max: 1 << 8 };
 
 /// Feeds `bytes` to the framer in steps of the sizes in `pieces`. Returns the frames, up to the first fatal one.
 fn frames<'a>(bytes: &'a [u8], pieces: &[usize]) -> Vec<Arrival<'a>> {
-    let (mut framer, mut found, mut begin, mut end) = (Framer::default(), Vec::new(), 0, 0);
+    let mut framer = Framer::default();
+    let mut found = Vec::new();
+    let mut begin = 0;
+    let mut end = 0;
     let mut pieces = pieces.iter().copied().cycle();
     loop {
         match framer.next(&bytes[begin..end], LIMITS) {

@@ -70,7 +70,8 @@ impl Expected {
                 assert!(reply == expected, "{} instead of {}", shown(), expected.escape_ascii());
             }
             Self::AnyOrder(items) => {
-                let (mut found, mut items) = (bulks(reply), items.clone());
+                let mut found = bulks(reply);
+                let mut items = items.clone();
                 found.sort();
                 items.sort();
                 assert!(found == items, "{}", shown());
@@ -135,7 +136,8 @@ const WRONG_TYPE: Expected = Expected::Error("-WRONGTYPE");
 fn range(start: i64, end: i64, len: usize) -> std::ops::Range<usize> {
     let len = len as i64;
     let from_start = |rank: i64| if rank < 0 { rank + len } else { rank };
-    let (start, end) = (from_start(start).max(0), from_start(end).min(len - 1));
+    let start = from_start(start).max(0);
+    let end = from_start(end).min(len - 1);
     if start > end { 0..0 } else { start as usize..end as usize + 1 }
 }
 
@@ -225,7 +227,8 @@ impl Model {
                 }
             }
             3 => {
-                let (offset, value) = (usize::from(source.byte()?), source.word()?);
+                let offset = usize::from(source.byte()?);
+                let value = source.word()?;
                 say(&[b"SETRANGE", key, offset.to_string().as_bytes(), &value]);
                 match string(self) {
                     Ok(mut string) if !value.is_empty() => {
@@ -240,7 +243,8 @@ impl Model {
                 }
             }
             _ => {
-                let (start, end) = (source.index()?, source.index()?);
+                let start = source.index()?;
+                let end = source.index()?;
                 say(&[b"GETRANGE", key, start.to_string().as_bytes(), end.to_string().as_bytes()]);
                 match string(self) {
                     // A reversed range of negative indexes is empty, even if both would be clamped to the first byte.
@@ -276,7 +280,9 @@ impl Model {
                 bulk(of_type!(self, key, List, VecDeque::new()).pop_back().as_deref())
             }
             5 => {
-                let (pivot, word, before) = (source.word()?, source.word()?, source.byte()? % 2 == 0);
+                let pivot = source.word()?;
+                let word = source.word()?;
+                let before = source.byte()? % 2 == 0;
                 say(&[b"LINSERT", key, if before { b"BEFORE" } else { b"AFTER" }, &pivot, &word]);
                 let list = of_type!(self, key, List, VecDeque::new());
                 match list.iter().position(|item| *item == pivot) {
@@ -289,7 +295,8 @@ impl Model {
                 }
             }
             6 => {
-                let (index, word) = (source.index()?, source.word()?);
+                let index = source.index()?;
+                let word = source.word()?;
                 say(&[b"LSET", key, index.to_string().as_bytes(), &word]);
                 let list = of_type!(self, key, List, VecDeque::new());
                 let at = if index < 0 { index + list.len() as i64 } else { index };
@@ -303,7 +310,8 @@ impl Model {
                 }
             }
             7 => {
-                let (count, word) = (source.index()?, source.word()?);
+                let count = source.index()?;
+                let word = source.word()?;
                 say(&[b"LREM", key, count.to_string().as_bytes(), &word]);
                 let list = of_type!(self, key, List, VecDeque::new());
                 let most = if count == 0 { usize::MAX } else { count.unsigned_abs() as usize };
@@ -317,14 +325,16 @@ impl Model {
                 int(doomed.len() as u64)
             }
             8 => {
-                let (start, end) = (source.index()?, source.index()?);
+                let start = source.index()?;
+                let end = source.index()?;
                 say(&[b"LTRIM", key, start.to_string().as_bytes(), end.to_string().as_bytes()]);
                 let list = of_type!(self, key, List, VecDeque::new());
                 *list = list.range(range(start, end, list.len())).cloned().collect();
                 ok()
             }
             _ => {
-                let (start, end) = (source.index()?, source.index()?);
+                let start = source.index()?;
+                let end = source.index()?;
                 say(&[b"LRANGE", key, start.to_string().as_bytes(), end.to_string().as_bytes()]);
                 let list = of_type!(self, key, List, VecDeque::new());
                 array(list.range(range(start, end, list.len())).map(Vec::as_slice))
@@ -336,7 +346,8 @@ impl Model {
         let mut say = |words: &[&[u8]]| args.extend(words.iter().map(|word| word.to_vec()));
         Some(match source.byte()? % 6 {
             0..=2 => {
-                let (field, value) = (source.word()?, source.word()?);
+                let field = source.word()?;
+                let value = source.word()?;
                 say(&[b"HSET", key, &field, &value]);
                 int(of_type!(self, key, Hash, BTreeMap::new()).insert(field, value).is_none() as u8)
             }
@@ -393,7 +404,8 @@ impl Model {
         };
         Some(match source.byte()? % 8 {
             0..=2 => {
-                let (score, member) = (source.score()?, source.word()?);
+                let score = source.score()?;
+                let member = source.word()?;
                 say(&[b"ZADD", key, &number(score), &member]);
                 int(of_type!(self, key, Sorted, BTreeMap::new()).insert(member, score + 0.0).is_none() as u8)
             }
@@ -418,13 +430,15 @@ impl Model {
                 }
             }
             6 => {
-                let (least, most) = (source.score()?, source.score()?);
+                let least = source.score()?;
+                let most = source.score()?;
                 say(&[b"ZCOUNT", key, &number(least), &number(most)]);
                 let set = of_type!(self, key, Sorted, BTreeMap::new());
                 int(set.values().filter(|score| **score >= least && **score <= most).count() as u64)
             }
             _ => {
-                let (start, end) = (source.index()?, source.index()?);
+                let start = source.index()?;
+                let end = source.index()?;
                 say(&[b"ZRANGE", key, start.to_string().as_bytes(), end.to_string().as_bytes(), b"WITHSCORES"]);
                 let set = of_type!(self, key, Sorted, BTreeMap::new());
                 let members = in_order(set);
@@ -457,7 +471,8 @@ impl Model {
         Some(match what {
             0..=2 => {
                 let number = *last + 1 + u64::from(source.byte().unwrap_or(0) % 8);
-                let (field, value) = (source.word().unwrap_or_default(), source.word().unwrap_or_default());
+                let field = source.word().unwrap_or_default();
+                let value = source.word().unwrap_or_default();
                 say(&[b"XADD", key, &id(number), &field, &value]);
                 *last = number;
                 entries.insert(number, (field, value));
@@ -476,7 +491,8 @@ impl Model {
                 int(gone as u64)
             }
             _ => {
-                let (from, to) = (u64::from(source.byte()?), u64::from(source.byte()?));
+                let from = u64::from(source.byte()?);
+                let to = u64::from(source.byte()?);
                 say(&[b"XRANGE", key, &id(from), &id(to)]);
                 let found: Vec<_> = if from <= to { entries.range(from..=to).collect() } else { Vec::new() };
                 let mut reply = format!("*{}\r\n", found.len()).into_bytes();

@@ -32,7 +32,8 @@ fn read(mut input: impl BufRead, pieces: &mut Pieces, sent: &mut Vec<Vec<u8>>) -
 
 /// Members receive pieces before the checksum is verified, so pieces that precede an error are returned too.
 fn pieces_of(input: impl BufRead) -> (Vec<Vec<u8>>, Option<String>) {
-    let (mut pieces, mut sent) = (Pieces::new([(ShardId(0), &SlotRange::split(1)[..])]), Vec::new());
+    let mut pieces = Pieces::new([(ShardId(0), &SlotRange::split(1)[..])]);
+    let mut sent = Vec::new();
     let error = read(input, &mut pieces, &mut sent).err().map(|error| error.to_string());
     sent.extend(pieces.take_all().iter().map(|(_, piece)| piece.to_vec()));
     sent.truncate(PIECES_MAX);

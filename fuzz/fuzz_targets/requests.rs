@@ -8,7 +8,9 @@ use ringmaster_engine::{ParseLimits, ParseStatus, RequestParser, short_request};
 /// Feeds `bytes` to the parser in steps of the sizes in `pieces`. Returns all requests, and why parsing stopped.
 fn requests(bytes: &[u8], pieces: &[usize], limits: &ParseLimits) -> (Vec<Vec<Vec<u8>>>, String) {
     let mut parser = RequestParser::new();
-    let (mut found, mut begin, mut end) = (Vec::new(), 0, 0);
+    let mut found = Vec::new();
+    let mut begin = 0;
+    let mut end = 0;
     let mut pieces = pieces.iter().copied().cycle();
     loop {
         let shown = &bytes[begin..end];

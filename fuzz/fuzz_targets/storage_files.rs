@@ -28,7 +28,9 @@ const ORIGIN: Origin = Origin {
 
 /// Loads the files, and returns the last sequence of the loaded log.
 fn load(disk: &MemoryDisk) -> Result<Seq, StoreError> {
-    let (volumes, engine, before) = (disk.volumes(), Engine::new(EngineConfig::default()), disk.files());
+    let volumes = disk.volumes();
+    let engine = Engine::new(EngineConfig::default());
+    let before = disk.files();
     let found = Store::open(StoreConfig { volumes, origin: ORIGIN, log_file_bytes: 1 << 10, boots_max: 8 });
     assert!(disk.files() == before, "opening has changed the files");
     let found = found?;
@@ -55,7 +57,8 @@ fn change_a_file(which: u8, at: usize, bytes: &[u8]) {
 
 /// Any payload survives a round trip through a snapshot, even one that looks like the file's own blocks.
 fn wrap_in_a_snapshot(records: u8, bytes: &[u8]) {
-    let (first, last) = (Seq(1), Seq(records.into()));
+    let first = Seq(1);
+    let last = Seq(records.into());
     let batch = Batch { entry_epoch: ShardEpoch(1), first, last, filtered: true, bytes: bytes.to_vec().into() };
     let mut writer = SnapshotWriter::new(Vec::new(), &ORIGIN).unwrap();
     writer.write_chunk(bytes).unwrap();

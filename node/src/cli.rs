@@ -22,7 +22,8 @@ const INFORMATION_FLAGS: [&str; 5] = ["-h", "--help", "-v", "-V", "--version"];
 /// option.
 pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
     ringmaster_runtime::heap::begin_with_small_pages();
-    let (mut args, mut files) = (Vec::from_iter(args), TemporaryFiles::default());
+    let mut args = Vec::from_iter(args);
+    let mut files = TemporaryFiles::default();
     // The image supplies this argument by default, also to a member that has all its options in variables.
     if args.get(1..).is_some_and(|rest| rest == ["standalone"]) && standalone::is_member() {
         args.pop();

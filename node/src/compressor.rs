@@ -24,7 +24,8 @@ pub(crate) fn start(control: Weak<Control<RealEnv>>, server: Arc<Shared>) -> io:
     let mut compressor = Compressor::default();
     let run = move || {
         while let Some(control) = control.upgrade() {
-            let (engine, gate) = (control.driver().engine(), control.driver().gate());
+            let engine = control.driver().engine();
+            let gate = control.driver().gate();
             if is_eager {
                 engine.compression.make_eager();
             }

@@ -50,7 +50,8 @@ pub(crate) fn watch(driver: &Arc<Driver<RealEnv>>, shared: &Arc<Shared>) {
 pub(crate) fn run_until(has_exited: impl Fn() -> bool) {
     defrag::take_slabs();
     idle::record_activity();
-    let (mut monitor, mut measure_at) = (Monitor::new(), Instant::now());
+    let mut monitor = Monitor::new();
+    let mut measure_at = Instant::now();
     while !has_exited() {
         if measure_at <= Instant::now() {
             let watched = WATCHED.lock().clone();
@@ -65,7 +66,8 @@ pub(crate) fn run_until(has_exited: impl Fn() -> bool) {
 
 pub(crate) fn samples() -> [Sample; 5] {
     let gauge = |name, help, value: u64| ringmaster_runtime::stats::gauge(name, help, value as f64);
-    let (stats, limit) = (defrag::stats(), cgroup::own().and_then(cgroup::Cgroup::limit));
+    let stats = defrag::stats();
+    let limit = cgroup::own().and_then(cgroup::Cgroup::limit);
     let levels =
         "0 none, 1 defragmenting harder, 2 slowing writes, 3 evicting or refusing writes for the container's limit";
     [
@@ -122,7 +124,8 @@ impl Monitor {
 
     /// Returns the delay until the next measurement, or `None` if the kernel does not report memory use.
     fn measure(&mut self, driver: &Driver<RealEnv>, shared: &Shared) -> Option<Duration> {
-        let (resident, data_bytes) = (cgroup::resident()?, driver.engine().used_bytes());
+        let resident = cgroup::resident()?;
+        let data_bytes = driver.engine().used_bytes();
         self.read_container(resident);
         let held_bytes = resident.anonymous_bytes + self.other_bytes.into_iter().min().unwrap_or(0);
         let reading = self.limit_bytes.map(|limit_bytes| Reading {

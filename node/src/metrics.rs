@@ -135,7 +135,8 @@ impl Collector for LabelledMetrics {
                 family.encode_family(&labels)?.encode_counter::<NoLabelSet, f64, f64>(&value(command), None)?;
             }
         }
-        let (mut times, mut ns) = (TimeHistogram::default(), 0_u64);
+        let mut times = TimeHistogram::default();
+        let mut ns = 0_u64;
         for command in &self.commands {
             times.add(&command.times);
             ns = ns.saturating_add(command.timed_ns);

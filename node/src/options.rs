@@ -280,7 +280,8 @@ impl Options {
     /// The paths of the certificate and its key, or `None` if TLS is not enabled for clients.
     #[must_use]
     pub fn certificate_files(&self) -> Option<CertificateFiles> {
-        let (certificate, key) = (self.tls_certificate_file.clone()?, self.tls_key_file.clone()?);
+        let certificate = self.tls_certificate_file.clone()?;
+        let key = self.tls_key_file.clone()?;
         Some(CertificateFiles { certificate, key })
     }
 
@@ -292,8 +293,8 @@ impl Options {
             StorageSync::EverySecond => SyncMode::EverySecond,
             StorageSync::Always => SyncMode::Always,
         };
-        let (tier_bytes, (is_abandoned, tier)) =
-            (Some(self.storage_tier_size).filter(|bytes| *bytes > 0), Default::default());
+        let tier_bytes = Some(self.storage_tier_size).filter(|bytes| *bytes > 0);
+        let (is_abandoned, tier) = Default::default();
         let quota = self.storage_limit.and_then(|limit| Quota::new(&directory, limit)).map(std::sync::Arc::new);
         Some(StorageConfig {
             directory,
@@ -413,7 +414,8 @@ fn with_config(args: Vec<OsString>, path: &std::path::Path, text: &str) -> Resul
         }
     }
     let is_given = |option: &str| {
-        let (flag, with_value) = (format!("--{option}"), format!("--{option}="));
+        let flag = format!("--{option}");
+        let with_value = format!("--{option}=");
         let variable = format!("RINGMASTER_{}", option.to_uppercase().replace('-', "_"));
         let is_flag = args.iter().filter_map(|a| a.to_str()).any(|a| a == flag || a.starts_with(&with_value));
         is_flag || std::env::var_os(variable).is_some()

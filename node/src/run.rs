@@ -240,7 +240,9 @@ impl Member {
             source_secret_dir: options.source_secret_dir.clone(),
         };
         let shared = Shared::new(holder, Arc::clone(&engine), Arc::clone(&gate), services);
-        let (wake_shared, held, watched) = (Arc::clone(&shared), Arc::clone(&shared), Arc::clone(&shared));
+        let wake_shared = Arc::clone(&shared);
+        let held = Arc::clone(&shared);
+        let watched = Arc::clone(&shared);
         let lazy_free = LazyFree::open(Arc::clone(&engine))?;
         let replica = options.shard.map(|shard| {
             let core = MemberCore::new(MemberCoreConfig {
@@ -292,7 +294,8 @@ impl Member {
         // This must be the last step that can fail, because nothing would stop the storage thread after a later
         // failure.
         let storage = storage.zip(report).map(|(storage, report)| {
-            let (runtime, held) = (control_runtime.handle().clone(), carryover.map(|carryover| carryover.held.clone()));
+            let runtime = control_runtime.handle().clone();
+            let held = carryover.map(|carryover| carryover.held.clone());
             Storage::start(storage, control.driver(), control.identity(), runtime, held, report)
         });
         let storage = storage.transpose()?;
@@ -584,9 +587,12 @@ fn start_housekeeper(
     options: &Options,
     lazy_free: LazyFree,
 ) -> anyhow::Result<()> {
-    let (mut size, overhead) = (Size(options.memory_max), options.memory_beside_data);
+    let mut size = Size(options.memory_max);
+    let overhead = options.memory_beside_data;
     thread::Builder::new().name("housekeeper".into()).spawn(move || {
-        let (mut may_idle, mut curves_updated_at, mut has_compressor) = (false, ringmaster_engine::UnixMs(0), false);
+        let mut may_idle = false;
+        let mut curves_updated_at = ringmaster_engine::UnixMs(0);
+        let mut has_compressor = false;
         loop {
             if may_idle {
                 idle::sleep(HOUSEKEEPING_INTERVAL)
@@ -594,7 +600,8 @@ fn start_housekeeper(
                 thread::sleep(HOUSEKEEPING_INTERVAL)
             }
             let Some(control) = control.upgrade() else { return };
-            let (driver, gate) = (control.driver(), control.driver().gate());
+            let driver = control.driver();
+            let gate = control.driver().gate();
             let requested = control.view().ring().and_then(|ring| ring.settings.memory_bytes_max);
             let evicts = driver.engine().limits.eviction().is_all_keys();
             let demand = driver.memory_demand();

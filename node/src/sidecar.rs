@@ -94,7 +94,8 @@ impl Sidecar {
             ensure!(!is_own, "{target} is the sidecar itself: give it another local port, as in 6380={target}");
         }
         let Signals { mut terminate, mut interrupt } = Signals::listen()?;
-        let (tls, counters) = (self.tls.map(follow_tls_files).transpose()?, Arc::<Counters>::default());
+        let tls = self.tls.map(follow_tls_files).transpose()?;
+        let counters = Arc::<Counters>::default();
         for Route { local_port, target } in self.routes {
             let listeners = listen_locally(local_port).with_context(|| format!("local port {local_port}"))?;
             tracing::info!(tls = tls.is_some(), "relaying localhost:{local_port} to {target}");

@@ -299,7 +299,8 @@ fn client_memory_within(container_bytes: u64, data_bytes_max: u64) -> u64 {
 
 /// Creates the server's own folder inside `--dir`, so that it never touches the files of a cluster's member.
 fn open_folder(dir: &Path) -> anyhow::Result<PathBuf> {
-    let (folder, user) = (dir.join(FOLDER), rustix::process::geteuid().as_raw());
+    let folder = dir.join(FOLDER);
+    let user = rustix::process::geteuid().as_raw();
     std::fs::create_dir_all(&folder)
         .and_then(|()| Ok(rustix::fs::access(&folder, rustix::fs::Access::WRITE_OK)?))
         .with_context(|| {

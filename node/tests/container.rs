@@ -22,7 +22,8 @@ struct Shard {
 impl Shard {
     /// In the arguments `more`, `{data}` stands for the member's own folder.
     fn new(test: &str, more: &[&str], copy_lag_ms_max: u32) -> Self {
-        let (folder, mut nodes) = (folder(&format!("container-{test}")), Vec::<Node>::new());
+        let folder = folder(&format!("container-{test}"));
+        let mut nodes = Vec::<Node>::new();
         for (member, shard) in [(1, Some(0)), (2, Some(0)), (3, None)] {
             let own = folder.path().join(member.to_string());
             std::fs::create_dir_all(&own).unwrap();
@@ -49,7 +50,8 @@ impl Shard {
     /// Sends a command for each number. In `template`, `#` stands for the number, `%` for the number modulo 50, and `*`
     /// for a value of `value_bytes` bytes.
     fn send(&self, template: &str, value_bytes: usize, numbers: impl Iterator<Item = usize>) {
-        let (mut connection, value) = (self.nodes[self.primary].connect().unwrap(), "v".repeat(value_bytes));
+        let mut connection = self.nodes[self.primary].connect().unwrap();
+        let value = "v".repeat(value_bytes);
         for batch in numbers.collect::<Vec<_>>().chunks(500) {
             let mut pipeline = Pipeline::new();
             for number in batch {
@@ -96,7 +98,8 @@ impl Shard {
         for node in [self.primary, self.replica] {
             let overhead = || self.proc_bytes(node, "RssAnon").saturating_sub(self.nodes[node].status().used_bytes);
             until(&format!("member {node} to free the memory of {what}"), || {
-                let (overhead, fragmented) = (overhead(), self.metric(node, "ringmaster_memory_fragmented_bytes"));
+                let overhead = overhead();
+                let fragmented = self.metric(node, "ringmaster_memory_fragmented_bytes");
                 println!("member {node}: {} MiB beside the data, {} MiB fragmented", overhead / MIB, fragmented / MIB);
                 overhead < 48 * MIB && fragmented < 8 * MIB
             });
@@ -150,7 +153,9 @@ fn data_that_was_loaded_from_disk_is_defragmented_too_unless_that_is_switched_of
 #[test]
 fn a_primary_evicts_for_a_replica_with_less_memory_until_the_replica_is_resized() {
     let shard = Shard::new("smaller", &["--memory-max=209715200", "--policy=allkeys-lru"], 20_000);
-    let (primary, replica, limit) = (shard.primary, shard.replica, 160 * MIB);
+    let primary = shard.primary;
+    let replica = shard.replica;
+    let limit = 160 * MIB;
     shard.set_limit(replica, limit);
     for (value_bytes, count) in [(500, 300_000), (1_100, 150_000), (5_000, 40_000)] {
         shard.send(&format!("SET {value_bytes}:# *"), value_bytes, 0..count);
@@ -170,7 +175,8 @@ fn without_eviction_a_full_container_refuses_writes_and_keeps_all_that_were_ackn
     let shard = Shard::new("noeviction", &["--memory-max=209715200", "--policy=noeviction"], 20_000);
     let limit = 160 * MIB;
     (0..2).for_each(|node| shard.set_limit(node, limit));
-    let (mut connection, value) = (shard.nodes[shard.primary].connect().unwrap(), vec![b'v'; 10_300]);
+    let mut connection = shard.nodes[shard.primary].connect().unwrap();
+    let value = vec![b'v'; 10_300];
     let mut set = |number: usize| redis::cmd("SET").arg(number).arg(&value).exec(&mut connection);
     let (written, error) = (0..).find_map(|number| set(number).err().map(|error| (number, error))).unwrap();
     assert_eq!((error.code(), written > 6_000), (Some("OOM"), true), "after {written} keys");
@@ -186,7 +192,8 @@ fn without_eviction_a_full_container_refuses_writes_and_keeps_all_that_were_ackn
 #[test]
 fn a_replica_whose_container_is_full_stays_in_sync_while_its_primary_refuses_writes() {
     let shard = Shard::new("full", &["--policy=noeviction"], 20_000);
-    let (primary, replica) = (&shard.nodes[shard.primary], shard.replica);
+    let primary = &shard.nodes[shard.primary];
+    let replica = shard.replica;
     shard.send("SET k# *", 1_000, 0..20_000);
     shard.until_equal();
     shard.set_limit(replica, shard.proc_bytes(replica, "RssAnon") / 2);
@@ -216,7 +223,8 @@ fn a_primary_evicts_until_a_new_replica_fits() {
 #[test]
 fn without_eviction_a_replica_that_cannot_fit_stays_out_of_sync_and_alive_until_it_is_resized() {
     let shard = restart_too_small("unfit", "--policy=noeviction");
-    let (primary, replica) = (&shard.nodes[shard.primary], shard.replica);
+    let primary = &shard.nodes[shard.primary];
+    let replica = shard.replica;
     until("a full replica", || shard.nodes[replica].status().used_bytes > 100 * MIB);
     primary.until_reply(&["SET", "a", "1"], "+OK");
     shard.send("SET more# *", 1_000, 0..20_000);

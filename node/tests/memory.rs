@@ -25,9 +25,11 @@ fn used_memory_matches_process_growth_and_is_released_when_another_thread_drops_
     run(&engine, &[b"FLUSHALL"]);
     drop(engine.lanes.take_garbage());
 
-    let (resident, used) = (resident_bytes(), engine.used_bytes());
+    let resident = resident_bytes();
+    let used = engine.used_bytes();
     fill(&engine, 200_000);
-    let (grown, accounted) = (resident_bytes() - resident, engine.used_bytes() - used);
+    let grown = resident_bytes() - resident;
+    let accounted = engine.used_bytes() - used;
     let error = accounted as f64 / grown as f64 - 1.0;
     assert!(grown > 150 << 20, "{grown} bytes are too few to tell");
     assert!(
@@ -53,7 +55,8 @@ fn used_memory_matches_process_growth_and_is_released_when_another_thread_drops_
 /// Writes keys of several types and many sizes.
 fn fill(engine: &Engine, count: u64) {
     for number in 0..count {
-        let (name, long) = (number.to_string(), "v".repeat(number as usize * 7_919 % 900));
+        let name = number.to_string();
+        let long = "v".repeat(number as usize * 7_919 % 900);
         let member = format!("element-{number:08}");
         let key = |kind: &str| format!("{kind}:{name}").into_bytes();
         run(engine, &[b"SET", &key("short"), &[b'v'; 64]]);

@@ -170,8 +170,10 @@ fn a_stalled_import_stays_within_the_backlog_while_other_slots_are_written() {
     cluster.until("the target has one copy", |ring| ring.shards[&TARGET].in_sync.len() == 1);
     cluster.begin_move(slots(0, 0), SOURCE, TARGET);
     cluster.until("the slot has arrived", |_| imported_slots(&cluster).any(|whole| whole == 1));
-    let (source, target) = (cluster.primary_of(SOURCE), cluster.primary_of(TARGET));
-    let (log, mut client) = (source.engine.log(), Client::new(source.port()));
+    let source = cluster.primary_of(SOURCE);
+    let target = cluster.primary_of(TARGET);
+    let log = source.engine.log();
+    let mut client = Client::new(source.port());
     let other = (0..).map(|name| format!("other-{name}")).find(|name| is_in_source(name)).unwrap();
     let arrived_at = log.end().seq;
     while log.kept_after() <= arrived_at {
@@ -186,7 +188,8 @@ fn a_stalled_import_stays_within_the_backlog_while_other_slots_are_written() {
 #[test]
 fn slots_are_not_frozen_until_the_targets_replicas_have_the_scanned_data() {
     let cluster = InProcessCluster::new("spreads", Shape { long_timeouts: true, ..SHAPE });
-    let (source, target) = (cluster.primary_of(SOURCE), cluster.primary_of(TARGET));
+    let source = cluster.primary_of(SOURCE);
+    let target = cluster.primary_of(TARGET);
     let replica = cluster.members.iter().find(|one| one.shard() == TARGET && one.port() != target.port()).unwrap();
     let slot = Slot::of_key(b"b");
     let moving = slots(slot.number(), slot.number());
@@ -195,7 +198,8 @@ fn slots_are_not_frozen_until_the_targets_replicas_have_the_scanned_data() {
     std::thread::scope(|scope| {
         // A command holds its lanes while its `permit` callback runs. Blocking the callback keeps the replica from
         // applying records until this scope ends.
-        let ((_hold, released), (holds, held)) = (mpsc::channel::<()>(), mpsc::channel());
+        let (_hold, released) = mpsc::channel::<()>();
+        let (holds, held) = mpsc::channel();
         scope.spawn(move || {
             let permit = |_| holds.send(()).is_ok() && released.recv().is_ok();
             let ctx = Ctx { now: UnixMs(1), db: Database::ZERO, touches: false, permit: &permit, fetches: None };
@@ -228,7 +232,8 @@ fn large_values_and_collections_migrate_while_they_change() {
     assert_eq!(client.ask(&push).unwrap(), ":20000");
     let moving = slots(0, 8_191);
     cluster.begin_move(moving, SOURCE, TARGET);
-    let (mut changes, began) = (0, Instant::now());
+    let mut changes = 0;
+    let began = Instant::now();
     while !owns(&cluster.ring(), TARGET, moving) || changes < 10 {
         assert!(began.elapsed() < Duration::from_secs(120), "the move does not end");
         client.ask(&["APPEND", &names[0], "y"]).unwrap();
@@ -256,7 +261,8 @@ fn a_migration_finishes_however_much_clients_write_to_its_slots() {
 fn no_key_survives_flushing_every_primary_while_slots_migrate() {
     let cluster = InProcessCluster::new("flushed", SHAPE);
     let mut client = Client::new(cluster.ports()[0]);
-    let (mut from, mut to) = (SOURCE, TARGET);
+    let mut from = SOURCE;
+    let mut to = TARGET;
     for round in 0..2 {
         fill(&cluster);
         client.flush(cluster.primary_of(to).port());

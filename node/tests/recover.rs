@@ -76,7 +76,8 @@ fn the_leader_pauses_between_attempts_to_reach_a_dead_voter() {
 
     port.set_nonblocking(true).unwrap();
     while port.accept().is_ok() {}
-    let (began, mut calls) = (std::time::Instant::now(), 0);
+    let began = std::time::Instant::now();
+    let mut calls = 0;
     while began.elapsed().as_secs() < 2 {
         match port.accept() {
             Ok(_) => calls += 1,

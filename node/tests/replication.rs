@@ -39,9 +39,12 @@ fn eventually(holds: impl Fn() -> bool) -> bool {
 #[test]
 fn a_write_is_committed_while_the_serving_thread_is_blocked() {
     let cluster = InProcessCluster::new("blocked-serving-thread", ONE_SHARD);
-    let (client, primary) = (writer(&cluster), cluster.primary_of(ShardId(0)));
-    let (gate, next) = (Arc::clone(primary.control.driver().gate()), primary.engine.log().end().seq.next());
-    let ((report, reported), is_first) = (mpsc::channel(), AtomicBool::new(true));
+    let client = writer(&cluster);
+    let primary = cluster.primary_of(ShardId(0));
+    let gate = Arc::clone(primary.control.driver().gate());
+    let next = primary.engine.log().end().seq.next();
+    let (report, reported) = mpsc::channel();
+    let is_first = AtomicBool::new(true);
     // The serving thread calls this in the middle of the write.
     primary.engine.log().on_append(Box::new(move |_| {
         if is_first.swap(false, Ordering::Relaxed) {
@@ -55,7 +58,8 @@ fn a_write_is_committed_while_the_serving_thread_is_blocked() {
 #[test]
 fn the_replica_has_every_acknowledged_write_while_the_stream_changes_threads() {
     let cluster = InProcessCluster::new("stream-changes-threads", ONE_SHARD);
-    let (client, primary) = (writer(&cluster), cluster.primary_of(ShardId(0)));
+    let client = writer(&cluster);
+    let primary = cluster.primary_of(ShardId(0));
     let replica = cluster.members.iter().find(|member| member.id != primary.id).unwrap();
     for number in 1..=300 {
         set(&client, if number % 30 == 0 { 300 << 10 } else { 1 });

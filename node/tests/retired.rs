@@ -14,7 +14,9 @@ const VALUE_KIB: u64 = 100;
 #[test]
 fn a_retired_member_drops_its_keys_but_does_not_free_their_memory_before_it_exits() {
     let (folder, mut nodes) = cluster("retired", 0);
-    let (old, spare, value) = (nodes[0].member, MemberId(4), "v".repeat(VALUE_KIB as usize * 1024));
+    let old = nodes[0].member;
+    let spare = MemberId(4);
+    let value = "v".repeat(VALUE_KIB as usize * 1024);
     for key in 0..VALUES {
         nodes[0].until_reply(&["SET", &key.to_string(), &value], "+OK");
     }

@@ -246,7 +246,8 @@ async fn slow_link(port: u16, bytes_per_second: u32) {
         let far = TcpSocket::new_v4().unwrap();
         far.set_recv_buffer_size(piece_bytes).unwrap();
         let far = far.connect(([127, 0, 0, 1], port).into()).await.unwrap();
-        let ((mut near_in, mut near_out), (mut far_in, mut far_out)) = (near.into_split(), far.into_split());
+        let (mut near_in, mut near_out) = near.into_split();
+        let (mut far_in, mut far_out) = far.into_split();
         tokio::spawn(async move { tokio::io::copy(&mut near_in, &mut far_out).await });
         tokio::spawn(async move {
             let mut piece = vec![0; piece_bytes as usize];
@@ -262,8 +263,8 @@ async fn slow_link(port: u16, bytes_per_second: u32) {
 
 /// Writes at five times the bandwidth of the link to the replica, except while writes are paused.
 fn write_until(stop: &AtomicBool, engine: &Engine, held_until: &Mutex<Instant>) {
-    let (ctx, value) =
-        (Ctx { now: UnixMs(1), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None }, [b'x'; 1_000]);
+    let ctx = Ctx { now: UnixMs(1), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
+    let value = [b'x'; 1_000];
     let mut keys = (0..KEYS).cycle().map(|key| key.to_string());
     while !stop.load(Ordering::Relaxed) {
         std::thread::sleep(Duration::from_millis(1));
@@ -292,7 +293,9 @@ async fn a_full_sync_finishes_although_writes_exceed_the_links_bandwidth() {
     let serves = || primary.control.driver().gate().may_execute(Access::Write, boot_now()) == Admission::Yes;
     until("the first member serves", serves).await;
     let stop = Arc::new(AtomicBool::new(false));
-    let (stopped, engine, held) = (Arc::clone(&stop), Arc::clone(&primary.engine), Arc::clone(&primary.held_until));
+    let stopped = Arc::clone(&stop);
+    let engine = Arc::clone(&primary.engine);
+    let held = Arc::clone(&primary.held_until);
     let writer = std::thread::spawn(move || write_until(&stopped, &engine, &held));
     until("there is much to send", || primary.engine.lanes.key_count() == u64::from(KEYS)).await;
     let spare = ReserveMember {
@@ -331,10 +334,8 @@ async fn a_replica_that_gets_long_records_stays_in_sync() {
     let gate = primary.control.driver().gate();
     until("the first member serves", || gate.may_execute(Access::Write, boot_now()) == Admission::Yes).await;
     let run = async |args: &[&[u8]]| {
-        let (ctx, mut reply) = (
-            Ctx { now: UnixMs(1), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None },
-            ReplyBuf::new(Protocol::Resp2),
-        );
+        let ctx = Ctx { now: UnixMs(1), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
+        let mut reply = ReplyBuf::new(Protocol::Resp2);
         let executed = loop {
             match primary.engine.execute(lookup(args[0]).unwrap(), args, &ctx, &mut reply) {
                 // Retry, as the server does with a client's request.

@@ -18,7 +18,8 @@ struct Sidecar {
 
 impl Sidecar {
     fn start(target: u16, more: &[String]) -> Self {
-        let (port, http_port) = (free_port(), free_port());
+        let port = free_port();
+        let http_port = free_port();
         let own = ["sidecar".to_owned(), format!("--http-port={http_port}"), format!("{port}=localhost:{target}")];
         let sidecar = Self { process: spawn(&[&own, more].concat()), port, http_port };
         until("its probe succeeds", || sidecar.get("/readyz"));
@@ -40,7 +41,8 @@ impl Sidecar {
 
 #[test]
 fn it_starts_without_its_cache_and_stops_after_its_last_connection() {
-    let (folder, port) = (folder("sidecar"), free_port());
+    let folder = folder("sidecar");
+    let port = free_port();
     let mut sidecar = Sidecar::start(port, &[]);
     assert!(sidecar.connect().is_none());
     assert!(sidecar.get("/metrics").unwrap().contains("ringmaster_sidecar_connections_unserved_total 1\n"));
@@ -58,7 +60,8 @@ fn it_starts_without_its_cache_and_stops_after_its_last_connection() {
 
 #[test]
 fn it_verifies_the_members_certificate_and_reloads_its_authorities() {
-    let (folder, trusted) = (folder("sidecar-tls"), folder("sidecar-trusted"));
+    let trusted = folder("sidecar-trusted");
+    let folder = folder("sidecar-tls");
     let [own, other] = [(); 2].map(|()| rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap());
     let [certificate, key] = ["tls.crt", "tls.key"].map(|name| folder.path().join(name));
     std::fs::write(&certificate, own.cert.pem()).unwrap();

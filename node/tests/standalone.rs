@@ -163,11 +163,13 @@ fn cluster_clients_get_the_announced_host() {
 
 #[test]
 fn no_acknowledged_write_is_lost_by_a_signal_or_a_change_of_address_and_settings() {
-    let (dir, mut acknowledged) = (TempDir::new().unwrap(), 0_u64);
+    let dir = TempDir::new().unwrap();
+    let mut acknowledged = 0_u64;
     let rounds =
         [(Signal::KILL, "--sync=always"), (Signal::TERM, "--sync=every-second"), (Signal::INT, "--sync=always")];
     for (round, (signal, sync)) in rounds.into_iter().cycle().take(7).enumerate() {
-        let (host, compression) = (format!("--announce-host=127.0.0.{}", round + 1), round % 2 == 1);
+        let host = format!("--announce-host=127.0.0.{}", round + 1);
+        let compression = round % 2 == 1;
         let server =
             Server::start(&[&dir_flag(&dir), sync, &host, "--cluster-mode", &format!("--compression={compression}")]);
         until("the new setting", || server.get::<Ring>("/v1/ring").settings.compresses == compression);
@@ -232,7 +234,8 @@ fn a_second_server_on_the_same_port_exits() {
 
 #[test]
 fn a_member_that_gets_the_default_argument_of_the_image_stays_a_member() {
-    let (dir, port) = (TempDir::new().unwrap(), free_ports(3));
+    let dir = TempDir::new().unwrap();
+    let port = free_ports(3);
     std::fs::write(dir.path().join("token"), "token").unwrap();
     let mut member = command(port, &["standalone", "RINGMASTER_MEMBER=7", "RINGMASTER_BIND=127.0.0.1"]);
     member.env("RINGMASTER_CLUSTER", "f".repeat(32)).env("RINGMASTER_TOKEN_FILE", dir.path().join("token"));

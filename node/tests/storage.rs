@@ -18,7 +18,8 @@ const LIBRARY: &str = "#!lua name=kept\nredis.register_function('seven', functio
 
 /// Writes one megabyte, waiting for each write to be acknowledged before the next.
 fn fill(cluster: &StorageCluster, node: usize) {
-    let (mut client, value) = (cluster.client(node).unwrap(), "v".repeat(10_000));
+    let mut client = cluster.client(node).unwrap();
+    let value = "v".repeat(10_000);
     for key in 0..100 {
         redis::cmd("SET").arg(format!("fill-{key}")).arg(&value).exec(&mut client).unwrap();
     }
@@ -133,7 +134,8 @@ fn a_tail_that_was_never_acknowledged_does_not_survive_and_costs_no_full_sync() 
     let acknowledged = cluster.under_writes(|await_writes| await_writes(10));
     cluster.signal(1 - primary, Signal::STOP);
     // Write more than the socket buffers between the two members hold.
-    let (mut client, before) = (cluster.client(primary).unwrap(), cluster.nodes[primary].status().position);
+    let mut client = cluster.client(primary).unwrap();
+    let before = cluster.nodes[primary].status().position;
     let write = redis::cmd("SETRANGE").arg("tail").arg(0).arg(vec![7_u8; 24 << 20]).get_packed_command();
     client.send_packed_command(&write).unwrap();
     until("the tail on the disk", || cluster.storage(primary).synced > before);
@@ -184,7 +186,8 @@ fn the_disk_of_a_fully_synced_replica_is_enough_to_recover_the_shard() {
 #[test]
 fn slots_that_have_just_migrated_are_recovered_at_their_new_shard() {
     let mut cluster = StorageCluster::with_shards("moved", 2, &[]);
-    let (slot, keys) = (Slot::of_key(b"b"), ["{b}one", "{b}two"]);
+    let slot = Slot::of_key(b"b");
+    let keys = ["{b}one", "{b}two"];
     until("the first shard", || cluster.nodes[0].status().serves);
     keys.iter().for_each(|key| cluster.ask::<()>(0, &["SET", key, "moved"]));
     let slots = SlotRange { first: slot, last: slot };
@@ -248,7 +251,8 @@ fn a_recovered_member_keeps_its_files_in_the_next_generation() {
     until("it to miss the others", || survivor.status().ring_leader.is_none());
     survivor.recover(Generation(2));
     cluster.until_writing(1);
-    let (now, former) = (survivor.status(), survivor.get("/v1/ring").unwrap());
+    let now = survivor.status();
+    let former = survivor.get("/v1/ring").unwrap();
     assert_eq!(survivor.post("/v1/succeed", &succession(former, &now)).0, 200);
     cluster.assert_has(acknowledged);
     let acknowledged = cluster.under_writes(|await_writes| await_writes(10));

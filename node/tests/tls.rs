@@ -57,7 +57,8 @@ impl RelayedCluster {
     /// Replaces each of the two copies with a spare, as the operator does in a rolling update.
     fn rolling_update(&mut self, with_certificates: bool) {
         for _ in 0..2 {
-            let (old, spare) = (self.nodes[1].member, self.nodes[2].member.next());
+            let old = self.nodes[1].member;
+            let spare = self.nodes[2].member.next();
             self.nodes[0].reserve_spare(SHARD, old, spare);
             self.start(spare.0, Some(0), with_certificates);
             self.nodes[0].swap_in(SHARD, old, spare);
@@ -91,8 +92,10 @@ struct Writer {
 
 impl Writer {
     fn begin(mut connection: redis::Connection) -> Self {
-        let (written, should_stop) = (Arc::<AtomicUsize>::default(), Arc::<AtomicBool>::default());
-        let (count, stop) = (Arc::clone(&written), Arc::clone(&should_stop));
+        let written = Arc::<AtomicUsize>::default();
+        let should_stop = Arc::<AtomicBool>::default();
+        let count = Arc::clone(&written);
+        let stop = Arc::clone(&should_stop);
         let thread = thread::spawn(move || {
             while !stop.load(Ordering::Relaxed) {
                 let length: usize = connection.rpush("written", VALUE).unwrap();
@@ -121,7 +124,9 @@ impl Writer {
 #[test]
 fn tls_is_enabled_and_disabled_under_writes_and_no_plaintext_is_sent_while_required() {
     let mut cluster = RelayedCluster::form("tls-comes");
-    let (writer, mut client, long) = (Writer::begin(cluster.connect()), cluster.connect(), VALUE.repeat(20_000));
+    let writer = Writer::begin(cluster.connect());
+    let mut client = cluster.connect();
+    let long = VALUE.repeat(20_000);
     client.set::<_, _, ()>("long", &long).unwrap();
     redis::cmd("ACL").arg(&["SETUSER", "ann", &format!("#{DIGEST}")]).exec(&mut client).unwrap();
     // Each spare receives all data and the ring, so the relay would see them if they were not encrypted.
@@ -157,7 +162,8 @@ fn the_http_port_serves_tls_and_plain_probes_and_leaks_no_secret() {
     cluster.nodes[0].until("the witness to come back", |_| true);
     let dial = async |node: &Node| tokio::net::TcpStream::connect((HOST, node.ports[2])).await.unwrap();
     let connect = async |node, token| connect_over_tls(dial(node).await, &Secrets::parse(token).unwrap()).await;
-    let (with, without) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let with = &cluster.nodes[0];
+    let without = &cluster.nodes[1];
     let _silent = std::net::TcpStream::connect((HOST, with.ports[2])).unwrap();
     let exchange = async {
         assert!(matches!(connect(with, "other").await, Err(TlsFailure::OtherSecret)));

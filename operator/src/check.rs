@@ -40,7 +40,8 @@ pub(crate) async fn run<C: Cluster>(connect: impl Fn() -> C, options: CheckOptio
         async move { (shard, check.await.unwrap_or_else(|_| Err(anyhow!("no result within --timeout-seconds")))) }
     });
     let mut results = futures::stream::iter(checks).buffered(CONCURRENT_SHARDS);
-    let (mut differing, mut incomplete) = (0_usize, 0_usize);
+    let mut differing = 0_usize;
+    let mut incomplete = 0_usize;
     while let Some((shard, result)) = results.next().await {
         match result {
             Ok(ShardResult::Equal { copies: 1 }) => println!("Shard {shard}: 1 copy, so there is nothing to compare."),
@@ -73,7 +74,8 @@ async fn check_with_retries(mut cluster: impl Cluster, id: ShardId, timeout: Dur
 async fn check_shard(cluster: &mut impl Cluster, id: ShardId, timeout: Duration) -> anyhow::Result<ShardResult> {
     let ring = cluster.newest_ring().await?;
     let shard = ring.shards.get(&id).context("the shard was removed")?;
-    let (endpoint, members) = (cluster.connect(&ring, shard.primary.member).await?, Members::default());
+    let endpoint = cluster.connect(&ring, shard.primary.member).await?;
+    let members = Members::default();
     let response = members.send(&endpoint, Method::POST, "/v1/check", Some(cluster.token()), Bytes::new(), timeout);
     let results: BTreeMap<MemberId, bool> = match response.await? {
         (StatusCode::OK, body) => serde_json::from_slice(&body)?,
@@ -86,7 +88,8 @@ async fn check_shard(cluster: &mut impl Cluster, id: ShardId, timeout: Duration)
     for replica in shard.in_sync.keys().filter(|member| **member != shard.primary.member) {
         ensure!(results.contains_key(replica), "member {replica} did not complete the check");
     }
-    let (copies, wanted) = (results.len() + 1, usize::from(ring.settings.copies));
+    let copies = results.len() + 1;
+    let wanted = usize::from(ring.settings.copies);
     ensure!(copies >= wanted, "only {copies} of {wanted} copies could be reached: `status` names the others");
     Ok(ShardResult::Equal { copies })
 }

@@ -64,7 +64,8 @@ pub(crate) struct Recover {
 pub(crate) fn recover(options: Recover) -> anyhow::Result<()> {
     let Recover { target: Target { name, namespace }, consent } = options;
     blocking(async {
-        let (client, members) = (client()?, Members::default());
+        let client = client()?;
+        let members = Members::default();
         let namespace = namespace.unwrap_or_else(|| client.default_namespace().to_owned());
         let mut site = reconcile::KubernetesSite::new(client, members.clone(), namespace, name);
         recovery::run(&mut site, &members, consent, |text| print!("{text}")).await

@@ -133,7 +133,8 @@ impl ExportOptions {
 }
 
 fn copy(entries: &mut dyn Read, file: &mut RdbFile) -> anyhow::Result<u64> {
-    let (mut entries, mut total) = (BufReader::with_capacity(WRITE_BYTES, entries), 0);
+    let mut entries = BufReader::with_capacity(WRITE_BYTES, entries);
+    let mut total = 0;
     while let bytes @ [_, ..] = entries.fill_buf()? {
         file.add(bytes);
         total += write(bytes)?;

@@ -57,7 +57,8 @@ fn decode(bytes: &[u8]) -> anyhow::Result<Cow<'_, str>> {
 }
 
 pub(crate) fn parse(text: &str) -> anyhow::Result<Documents> {
-    let (mut clusters, mut buckets) = (Vec::new(), Vec::new());
+    let mut clusters = Vec::new();
+    let mut buckets = Vec::new();
     let mut secrets = BTreeMap::new();
     for object in objects(text)? {
         match (object.kind(), object.api_version()) {

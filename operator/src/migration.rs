@@ -145,7 +145,8 @@ pub(crate) async fn verify(store: &impl ClusterStore, options: &VerifyOptions) -
 
 pub(crate) async fn copy_again(store: &impl ClusterStore) -> anyhow::Result<()> {
     ensure!(Migration::read(store).await?.status.stage != Stage::Serving, TOO_LATE);
-    let (key, value) = (names::ANNOTATION_COPY_AGAIN.to_owned(), Some(Timestamp::now().to_string()));
+    let key = names::ANNOTATION_COPY_AGAIN.to_owned();
+    let value = Some(Timestamp::now().to_string());
     store.edit(Edit::Annotate { key, value }).await?;
     println!("The bridge will replace the copy with a new one. Requests go to the source meanwhile.");
     Ok(())
@@ -274,7 +275,8 @@ async fn withdraw(store: &impl ClusterStore, before: &Follow) -> Stage {
 
 /// Waits for the source to be fenced. Returns the last status that could be read.
 async fn wait_for_fence(store: &impl ClusterStore, unfenced: bool) -> FollowStatus {
-    let (began, mut status) = (Instant::now(), FollowStatus::default());
+    let began = Instant::now();
+    let mut status = FollowStatus::default();
     loop {
         status = Migration::read(store).await.map_or(status, |now| now.status);
         let is_final = status.fenced || status.problem.is_some() || unfenced && status.held_ms.is_some();
@@ -307,7 +309,9 @@ async fn watch<T>(
     &WaitOptions { timeout_seconds }: &WaitOptions,
     mut outcome: impl FnMut(&Migration) -> anyhow::Result<Option<T>>,
 ) -> anyhow::Result<T> {
-    let (began, mut healthy_at, mut shown) = (Instant::now(), Instant::now(), String::new());
+    let began = Instant::now();
+    let mut healthy_at = Instant::now();
+    let mut shown = String::new();
     loop {
         let (is_healthy, activity) = match Migration::read(store).await {
             Ok(now) if let Some(done) = outcome(&now)? => return Ok(done),
@@ -372,7 +376,8 @@ impl Migration {
 /// The lines about a migration or an import in the output of the `status` commands.
 pub(crate) fn describe(cluster: &CacheCluster) -> String {
     let Some(status) = &cluster.status else { return String::new() };
-    let (mut lines, mut warnings) = (Vec::new(), &status.import_warnings);
+    let mut lines = Vec::new();
+    let mut warnings = &status.import_warnings;
     if let Some(follow) = &status.follow {
         let url = cluster.spec.follow.as_ref().map_or("the source", |follow| &follow.url);
         let state = match (follow.stage, follow.lag_ms) {

@@ -29,7 +29,8 @@ pub(crate) fn render(
     fields: Value,
     member_fields: impl Fn(&MemberReport) -> Value,
 ) -> String {
-    let (name, status) = (cluster.name_any(), cluster.status.clone().unwrap_or_default());
+    let name = cluster.name_any();
+    let status = cluster.status.clone().unwrap_or_default();
     let members = status.members.iter().map(|member| {
         let reported = reported_by(&name, member, statuses);
         let data = reported.map(|reported| json!({"keys": reported.keys, "usedBytes": reported.used_bytes}));

@@ -179,12 +179,14 @@ impl Picture {
         let primaries: Vec<_> = primaries.filter_map(|shard| statuses.get(&shard.primary.member)).collect();
         self.buckets.extend(ring.into_iter().flat_map(|ring| &ring.buckets.buckets).map(|(name, bucket)| {
             let uses = primaries.iter().filter_map(|status| status.buckets.get(&bucket.db));
-            let (keys, used_bytes) = (uses.clone().map(|it| it.keys).sum(), uses.map(|it| it.bytes).sum());
+            let keys = uses.clone().map(|it| it.keys).sum();
+            let used_bytes = uses.map(|it| it.bytes).sum();
             BucketView { name: name.clone(), keys, used_bytes, memory_bytes: bucket.memory_bytes }
         }));
         let now = Timestamp::now();
         let longest = |(id, status): (&MemberId, &MemberStatus)| {
-            let (shard, write) = (status.shard?, status.longest_write?);
+            let shard = status.shard?;
+            let write = status.longest_write?;
             let at = now.checked_sub(Duration::from_secs(write.ago_s)).ok()?;
             Some((names::member(&self.name, *id), LongestWrite { shard: shard.0, took_us: write.took_us, at }))
         };

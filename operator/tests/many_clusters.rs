@@ -65,7 +65,8 @@ async fn clusters_at_rest_cost_no_write_and_little_memory() {
     let peak_kib = operator.0.status_kib("VmHWM:");
     drop(operator);
     api.remove(LEASE);
-    let (requests, operator) = (api.requests(), Operator::start(&server));
+    let requests = api.requests();
+    let operator = Operator::start(&server);
     until("the new operator's first round", || api.requests() > requests + 5 * count as u64).await;
     until_quiet(&api).await;
 
@@ -78,12 +79,15 @@ async fn clusters_at_rest_cost_no_write_and_little_memory() {
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert_eq!(api.requests(), requests, "a label, or a node that no cluster needs, caused requests");
 
-    let (requests, cpu_ms) = (api.requests(), operator.cpu_ms());
+    let requests = api.requests();
+    let cpu_ms = operator.cpu_ms();
     tokio::time::sleep(Duration::from_secs(quiet_s as u64)).await;
-    let (requests, cpu_ms) = (api.requests() - requests, operator.cpu_ms() - cpu_ms);
+    let requests = api.requests() - requests;
+    let cpu_ms = operator.cpu_ms() - cpu_ms;
     let writes = take_writes(&api);
     // The size of the program's code depends on the build, so the limit excludes it.
-    let (memory_kib, code_kib) = (operator.0.status_kib("RssAnon:"), operator.0.status_kib("RssFile:"));
+    let memory_kib = operator.0.status_kib("RssAnon:");
+    let code_kib = operator.0.status_kib("RssFile:");
     let peak_kib = peak_kib.max(operator.0.status_kib("VmHWM:"));
     println!(
         "{count} clusters at rest for {quiet_s} s (a round takes {round_s} s): {} writes, {requests} requests to the API server, {cpu_ms} ms of CPU ({:.2}% of a core, goal {CPU_PERCENT_GOAL}%), {} MiB and {} MiB of code, at most {} MiB together",
@@ -100,7 +104,8 @@ async fn clusters_at_rest_cost_no_write_and_little_memory() {
     api.set_overload(Some(1));
     api.change("/api/v1/nodes/node1", |node| node["spec"]["unschedulable"] = json!(true));
     tokio::time::sleep(Duration::from_secs(1)).await;
-    let (requests, began) = (api.requests(), Instant::now());
+    let requests = api.requests();
+    let began = Instant::now();
     tokio::time::sleep(Duration::from_secs(quiet_s.min(40) as u64)).await;
     let rate = (api.requests() - requests) as f64 / began.elapsed().as_secs_f64();
     println!("{rate:.1} requests a second while the API server answers 429");
@@ -114,7 +119,8 @@ async fn clusters_at_rest_cost_no_write_and_little_memory() {
 async fn a_failover_reaches_the_services_at_once_even_during_a_pause() {
     // Members before 0.4.0 do not wait for a change.
     for (number, are_old) in [(10_001, false), (10_002, true)] {
-        let (api, kubelet) = (FakeApi::default(), Kubelet::new(number, are_old));
+        let api = FakeApi::default();
+        let kubelet = Kubelet::new(number, are_old);
         api.assign_ips();
         (1..=3).for_each(|number| create_node(&api, number));
         tokio::spawn(kubelet.clone().run(api.clone()));
@@ -145,7 +151,8 @@ async fn a_failover_reaches_the_services_at_once_even_during_a_pause() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_operator_that_loses_its_lease_waits_for_it() {
-    let (api, path) = (FakeApi::default(), LEASE);
+    let api = FakeApi::default();
+    let path = LEASE;
     let mut operator = Operator::start(&format!("http://{}", api.serve().await));
     let own =
         |lease: &Value| lease["spec"]["holderIdentity"].as_str().is_some_and(|name| name.starts_with("ringmaster-"));
@@ -180,7 +187,8 @@ async fn until(what: &str, holds: impl Fn() -> bool) {
 
 /// Waits until the operator has sent no request for two seconds, and discards its writes.
 async fn until_quiet(api: &FakeApi) {
-    let (began, mut requests) = (Instant::now(), None);
+    let began = Instant::now();
+    let mut requests = None;
     while requests.replace(api.requests()) != Some(api.requests()) {
         assert!(began.elapsed() < TIMEOUT, "the operator keeps sending requests");
         tokio::time::sleep(Duration::from_secs(2)).await;
@@ -206,11 +214,13 @@ fn create_node(api: &FakeApi, number: usize) {
 
 /// Creates a `CacheCluster`, and returns its path.
 fn create_cluster(api: &FakeApi, number: usize) -> String {
-    let (namespace, name) = (format!("team{}", number / CLUSTERS_PER_NAMESPACE), format!("cache{number}"));
+    let namespace = format!("team{}", number / CLUSTERS_PER_NAMESPACE);
+    let name = format!("cache{number}");
     let path = format!("/apis/cache.ringmaster.dev/v1alpha1/namespaces/{namespace}/cacheclusters/{name}");
     let uid = format!("6f1e5a4c-0000-4000-8000-{number:012x}");
     let metadata = json!({"name": name, "namespace": namespace, "uid": uid, "generation": 1});
-    let (version, spec) = ("cache.ringmaster.dev/v1alpha1", json!({"shards": 1, "copies": 2}));
+    let version = "cache.ringmaster.dev/v1alpha1";
+    let spec = json!({"shards": 1, "copies": 2});
     api.put(&path, json!({"apiVersion": version, "kind": "CacheCluster", "metadata": metadata, "spec": spec}));
     path
 }

@@ -53,9 +53,11 @@ impl Ledger {
         let row = in_a_row.clone();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let mut client = runtime.block_on(cluster.get_async_connection()).unwrap();
-        let (cluster, prefix) = (cluster.clone(), prefix.to_owned());
+        let cluster = cluster.clone();
+        let prefix = prefix.to_owned();
         let writer = thread::spawn(move || {
-            let (mut acknowledged, mut errors) = (BTreeMap::new(), Vec::new());
+            let mut acknowledged = BTreeMap::new();
+            let mut errors = Vec::new();
             for number in 0_u64.. {
                 if stopped.load(Ordering::Relaxed) {
                     break;
@@ -393,7 +395,8 @@ impl Playground {
     /// Like `wait_until_all_reply`, but returns how long it took. Fails if a request sent after `limit` gets another
     /// reply. The time that the requests themselves take does not count against a member.
     fn all_reply_within(&self, limit: Duration, expected: &str, request: &str) -> Duration {
-        let (begin, mut late_rounds) = (Instant::now(), 0);
+        let begin = Instant::now();
+        let mut late_rounds = 0;
         loop {
             late_rounds += usize::from(begin.elapsed() > limit);
             let members = self.members();

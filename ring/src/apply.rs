@@ -209,7 +209,8 @@ impl Ring {
 
     /// Registers a member's new process. Refuses a process that is below the ring's feature level or was declared gone.
     fn announce(&mut self, id: MemberId, if_version: Version, presence: Presence) -> Result<(), Rejection> {
-        let (feature_level, displaces) = (self.feature_level, self.would_displace_copy(id, &presence));
+        let feature_level = self.feature_level;
+        let displaces = self.would_displace_copy(id, &presence);
         let member = self.member_mut(id)?;
         if !member.is_active() {
             return Err(Rejection::Retired { member: id });
@@ -346,7 +347,8 @@ impl Ring {
         change: &ShardChange,
     ) -> Result<(), Rejection> {
         let disks: Vec<EligibleDisk> = self.eligible_disks(id).collect();
-        let (members, has_stale_copies) = (&self.members, self.has(Feature::StaleCopies));
+        let members = &self.members;
+        let has_stale_copies = self.has(Feature::StaleCopies);
         let shard = self.shards.get_mut(&id).ok_or(Rejection::UnknownShard { shard: id })?;
         if Rule::ChangesAreConditional.holds() {
             shard.check_condition(if_epoch, if_version)?;

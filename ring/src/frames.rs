@@ -97,7 +97,10 @@ mod tests {
 
     /// Splits `wire` into replies, feeding the parser at most `cut` new bytes at a time.
     fn replies(wire: &[u8], cut: usize) -> Vec<Vec<u8>> {
-        let (mut frames, mut all, mut at, mut seen) = (ReplyFramer::default(), Vec::new(), 0, 0);
+        let mut frames = ReplyFramer::default();
+        let mut all = Vec::new();
+        let mut at = 0;
+        let mut seen = 0;
         while seen < wire.len() {
             seen = (seen + cut).min(wire.len());
             while let Some(piece) = frames.next(&wire[at..seen]).unwrap() {

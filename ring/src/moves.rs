@@ -105,7 +105,8 @@ impl Ring {
             |migration: &SlotMove| (migration.slots, migration.from, migration.to) == (slots, from.shard, to.shard);
         self.end_move(is_match).ok_or(Rejection::NoMove { slots })?;
         if !self.has_enough_copies(to.shard) {
-            let (left, wanted) = (self.live_copies(to.shard), self.settings.copies);
+            let left = self.live_copies(to.shard);
+            let wanted = self.settings.copies;
             return Err(Rejection::TooFewCopies { shard: to.shard, left, wanted });
         }
         let remembered = self.has(Feature::FormerSlots).then_some(slots);

@@ -52,7 +52,8 @@ impl SlotRange {
     #[must_use]
     pub fn split(shards: u16) -> Vec<Self> {
         let shards = shards.max(1);
-        let (base, longer) = (SLOT_COUNT / shards, SLOT_COUNT % shards);
+        let base = SLOT_COUNT / shards;
+        let longer = SLOT_COUNT % shards;
         let lengths = (0..shards).map(|shard| base + u16::from(shard < longer));
         let ranges = lengths.scan(0, |first, length| {
             let range = Self::new(*first, *first + length - 1);
@@ -97,7 +98,8 @@ impl SlotRange {
 
     /// The parts of this range before and after `removed`.
     fn without(self, removed: Self) -> impl Iterator<Item = Self> {
-        let (first, last) = (self.first.number(), self.last.number());
+        let first = self.first.number();
+        let last = self.last.number();
         let before = removed.first.number().checked_sub(1).and_then(|end| Self::new(first, last.min(end)));
         let after = Self::new(first.max(removed.last.number() + 1), last);
         before.into_iter().chain(after)

@@ -132,7 +132,8 @@ impl Ring {
     #[must_use]
     pub fn stable_address_of(&self, id: MemberId) -> Option<(ShardId, StableAddress, &str)> {
         let member = self.members.get(&id).filter(|member| member.is_active())?;
-        let (shard, number) = (member.shard?, member.stable_address?);
+        let shard = member.shard?;
+        let number = member.stable_address?;
         let host = self.stable_addresses.of_shard(shard).get(usize::from(number.0))?;
         Some((shard, number, host))
     }

@@ -74,7 +74,8 @@ impl Users {
         if users.is_empty() {
             return Ok(none);
         }
-        let (if_version, author) = (none.version, Author::Resource);
+        let if_version = none.version;
+        let author = Author::Resource;
         none.with_change(UsersChange { if_version, author, users: users.clone(), deleted: BTreeSet::new() })
     }
 
@@ -129,11 +130,14 @@ impl Users {
 /// Checks the limits for one author's users only, so that users created by clients cannot crowd out the
 /// `CacheCluster`'s.
 fn check_size(users: &BTreeMap<String, RingUser>, author: Author) -> Result<(), Rejection> {
-    let (mut count, mut bytes) = (0_usize, 0_usize);
+    let mut count = 0_usize;
+    let mut bytes = 0_usize;
     for (name, RingUser { rules, .. }) in users.iter().filter(|(_, user)| user.author == author) {
-        let (of_name, of_rules) = (json_bytes(name), json_bytes(&rules.0));
+        let of_name = json_bytes(name);
+        let of_rules = json_bytes(&rules.0);
         if of_name > NAME_BYTES_MAX || of_rules > RULES_BYTES_MAX {
-            let (start, of_rules_max): (String, _) = (name.chars().take(64).collect(), RULES_BYTES_MAX >> 10);
+            let start: String = name.chars().take(64).collect();
+            let of_rules_max = RULES_BYTES_MAX >> 10;
             let why = format!(
                 "the name of a user may have {NAME_BYTES_MAX} bytes, and its rules {of_rules_max} KiB: {start} has more"
             );

@@ -69,7 +69,8 @@ fn a_bucket_and_a_user_cannot_share_a_name() {
 
 #[test]
 fn a_change_needs_the_feature_level_and_the_current_version() {
-    let (ring, stale) = (ring(), change(&ring(), &[]));
+    let stale = change(&ring(), &[]);
+    let ring = ring();
     let old = Ring { feature_level: FeatureLevel(7), ..ring.clone() };
     assert!(matches!(old.apply(&stale), Err(Rejection::FeatureUnsupported { .. })));
     assert!(matches!(with(&ring, &[("shop", "1", 16)]).unwrap().apply(&stale), Err(Rejection::StaleVersion { .. })));
@@ -86,7 +87,8 @@ fn neither_logs_nor_the_public_ring_reveal_a_digest() {
 fn a_placement_needs_its_level_and_never_changes() {
     let Command::Buckets(mut change) = change(&ring(), &[("jobs", "1", 16)]) else { panic!() };
     change.buckets.values_mut().for_each(|bucket| bucket.placement = BucketPlacement::OneShard);
-    let (command, level) = (Command::Buckets(change), Feature::OneServer.level());
+    let command = Command::Buckets(change);
+    let level = Feature::OneServer.level();
     assert_eq!(ring().apply(&command), Err(Rejection::FeatureUnsupported { level }));
     let ring = Ring { feature_level: level, ..ring() }.apply(&command).unwrap();
     assert!(matches!(with(&ring, &[("jobs", "1", 16)]), Err(Rejection::BadSettings { .. })));

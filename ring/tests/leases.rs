@@ -18,7 +18,8 @@ fn first(member: u32) -> Holder {
 /// Every process of a member has the same volume, and so the same voter.
 fn presence(member: u32, boot: u64, pod: &str) -> Presence {
     let address = Address { host: format!("10.0.0.{member}"), client_port: 1, peer_port: 2, http_port: 3 };
-    let (voter, pod) = (VoterId(member.into()), Some(format!("{pod}-{member}")));
+    let voter = VoterId(member.into());
+    let pod = Some(format!("{pod}-{member}"));
     Presence { boot: BootId(boot), voter, address, feature_level: LEVEL, pod, disk: None }
 }
 
@@ -52,7 +53,8 @@ fn changed(ring: &Ring, change: ShardChange) -> Ring {
 }
 
 fn announced(ring: &Ring, member: u32, boot: u64, pod: &str) -> Ring {
-    let (presence, member) = (presence(member, boot, pod), MemberId(member));
+    let presence = presence(member, boot, pod);
+    let member = MemberId(member);
     ring.apply(&Command::Announce { member, if_version: ring.members[&member].version, presence }).unwrap()
 }
 
@@ -127,7 +129,8 @@ fn a_ring_of_an_older_level_records_nothing() {
 
 #[test]
 fn long_leases_are_remembered_after_a_reduction_to_one_copy() {
-    let (single, pair) = (ring(1), ring(2));
+    let single = ring(1);
+    let pair = ring(2);
     assert!(!single.may_have_long_lease(&single.shards[&SHARD]));
     let reduced =
         pair.apply(&Command::Configure { if_version: pair.settings_version, settings: single.settings }).unwrap();

@@ -22,7 +22,9 @@ fn presence(member: u32, boot: u64, level: u32) -> Presence {
 
 fn formation(levels: [u32; 2]) -> Formation {
     let founder = |(member, level): (u32, u32)| {
-        let (shard, template, placement) = (Some(ShardId(0)), String::new(), Placement::default());
+        let shard = Some(ShardId(0));
+        let template = String::new();
+        let placement = Placement::default();
         (MemberId(member), FoundingMember { shard, template, placement, presence: presence(member, 1, level) })
     };
     Formation {

@@ -67,7 +67,8 @@ fn take(ring: &Ring, range: SlotRange, from: ShardId, to: ShardId) -> Command {
 }
 
 fn reserve(ring: &Ring, shard: ShardId) -> Command {
-    let (if_next_serial, template) = (ring.next_serial, String::new());
+    let if_next_serial = ring.next_serial;
+    let template = String::new();
     Command::ReserveMember(ReserveMember { if_next_serial, shard: Some(shard), template, replaces: None, reason: None })
 }
 
@@ -152,7 +153,8 @@ fn slots_are_taken_only_by_a_shard_with_all_of_its_copies_alive() {
 fn only_slots_of_the_source_that_are_in_no_other_move_can_begin_to_move() {
     let moving = after(&ring(), &[begin(slots(100, 199))]);
     let refusal = |slots, from, to| moving.apply(&Command::MoveSlots { slots, from, to }).unwrap_err();
-    let (owned, foreign) = (slots(0, 9), slots(8000, 8200));
+    let owned = slots(0, 9);
+    let foreign = slots(8000, 8200);
     assert_eq!(refusal(foreign, FIRST, SECOND), Rejection::NotOwner { shard: FIRST, slots: foreign });
     assert_eq!(refusal(owned, FIRST, FIRST), Rejection::MoveToSelf { shard: FIRST });
     assert_eq!(refusal(owned, FIRST, THIRD), Rejection::UnknownShard { shard: THIRD });
@@ -229,7 +231,8 @@ fn a_shard_without_slots_has_none_to_lose() {
     let (reserved, on) = with_spare_for_third(&ring());
     let founded = after(&reserved, &[Command::FoundShard { shard: THIRD, on }]);
     for (shard, member, losses) in [(THIRD, on.member, 0), (FIRST, MemberId(0), 1)] {
-        let (if_version, again) = (founded.members[&member].version, presence(member.0, 2, LEVEL));
+        let if_version = founded.members[&member].version;
+        let again = presence(member.0, 2, LEVEL);
         let restarted = after(&founded, &[Command::Announce { member, if_version, presence: again }]);
         let change = ShardChange::StartEmpty { on: Holder { member, boot: BootId(2) } };
         let started = after(&restarted, &[Command::on_shard(&restarted, shard, change).unwrap()]);
@@ -324,11 +327,13 @@ fn condition(rng: &mut Rng, ring: &Ring, shard: ShardId) -> ShardCondition {
 
 fn command(rng: &mut Rng, ring: &Ring) -> Command {
     let ids: Vec<ShardId> = ring.shards.keys().copied().chain([ring.next_shard()]).collect();
-    let (shard, other) = (rng.one_of(&ids).unwrap(), rng.one_of(&ids).unwrap());
+    let shard = rng.one_of(&ids).unwrap();
+    let other = rng.one_of(&ids).unwrap();
     let members: Vec<MemberId> = ring.members.keys().copied().collect();
     let member = rng.one_of(&members).unwrap();
     let known = &ring.members[&member];
-    let (if_version, on) = (known.version, Holder { member, boot: known.boot().unwrap_or(BootId(1)) });
+    let if_version = known.version;
+    let on = Holder { member, boot: known.boot().unwrap_or(BootId(1)) };
     match rng.below(20) {
         0 | 1 => reserve(ring, shard),
         2 | 3 => {

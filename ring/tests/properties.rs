@@ -151,7 +151,8 @@ fn check_step(before: &Ring, command: &Command, after: &Ring) {
 
 /// Checks which processes may leave or join the in-sync set, and through which commands.
 fn check_copies(id: ShardId, before: &Ring, command: &Command, after: &Ring) {
-    let (then, now) = (&before.shards[&id], &after.shards[&id]);
+    let then = &before.shards[&id];
+    let now = &after.shards[&id];
     let gone: Vec<_> = then.in_sync.iter().filter(|(member, boot)| now.in_sync.get(member) != Some(*boot)).collect();
     match command {
         _ if gone.is_empty() => {}
@@ -188,7 +189,8 @@ fn check_copies(id: ShardId, before: &Ring, command: &Command, after: &Ring) {
 
 #[test]
 fn no_sequence_of_commands_breaks_an_invariant() {
-    let (mut taken, mut refused) = (BTreeMap::<String, u32>::new(), 0);
+    let mut taken = BTreeMap::<String, u32>::new();
+    let mut refused = 0;
     for seed in 0..150 {
         let mut rng = Rng(seed);
         let mut ring = form(1 + (seed % 2) as u16, 1 + (seed % 3) as u16);
@@ -269,7 +271,8 @@ fn voter_of(ring: &Ring, member: MemberId) -> VoterId {
 #[test]
 fn the_vote_of_a_spare_that_is_gone_returns_to_the_member_that_it_was_to_replace() {
     let (mut ring, spare) = with_spare();
-    let (voter, replaced) = (voter_of(&ring, spare.member), voter_of(&ring, MemberId(1)));
+    let voter = voter_of(&ring, spare.member);
+    let replaced = voter_of(&ring, MemberId(1));
     let wanted = wanted_voters(&ring);
     assert!(wanted.contains(&voter) && !wanted.contains(&replaced), "the spare votes in its place");
     ring = ring.with_voters(wanted).apply(&Command::Gone(spare)).unwrap();
@@ -290,7 +293,8 @@ fn a_lost_spare_keeps_no_vote_although_the_member_that_it_was_to_replace_is_lost
 #[test]
 fn a_terminating_spare_gets_the_vote_only_if_it_serves_already() {
     let (ring, spare) = with_spare();
-    let (voter, replaced) = (voter_of(&ring, spare.member), voter_of(&ring, MemberId(1)));
+    let voter = voter_of(&ring, spare.member);
+    let replaced = voter_of(&ring, MemberId(1));
     let leaving = ring.apply(&Command::Leave(spare)).unwrap();
     assert!(!wanted_voters(&leaving).contains(&voter), "it is taken back");
     let change = |ring: &Ring, change| ring.apply(&Command::on_shard(ring, ShardId(0), change).unwrap()).unwrap();
@@ -303,7 +307,8 @@ fn a_terminating_spare_gets_the_vote_only_if_it_serves_already() {
 #[test]
 fn the_only_vote_stays_with_the_only_data() {
     let (ring, spare) = with_spare_of(form(1, 1), MemberId(0));
-    let (voter, replaced) = (voter_of(&ring, spare.member), voter_of(&ring, MemberId(0)));
+    let voter = voter_of(&ring, spare.member);
+    let replaced = voter_of(&ring, MemberId(0));
     let ring = ring.with_voters(BTreeSet::from([replaced]));
     assert_eq!(next_vote_move(&ring, replaced, |_| true), None, "the spare may die before it has the data");
     let add = Command::on_shard(&ring, ShardId(0), ShardChange::Add(spare)).unwrap();
@@ -446,7 +451,8 @@ fn no_vote_moves_once_the_majority_is_silent_or_while_a_wanted_voter_is() {
 #[test]
 fn a_member_that_is_replaced_gives_its_vote_away_although_another_voter_is_silent() {
     let (ring, spare) = with_spare_of(with_settled_voters(3, 1), MemberId(0));
-    let (voter, replaced) = (voter_of(&ring, spare.member), voter_of(&ring, MemberId(0)));
+    let voter = voter_of(&ring, spare.member);
+    let replaced = voter_of(&ring, MemberId(0));
     let silent = voter_of(&ring, MemberId(1));
     let moves = |dead: &[VoterId]| next_vote_move(&ring, NO_LEADER, |voter| !dead.contains(&voter));
     assert_eq!(moves(&[silent]), Some(VoteMove::Give { to: voter, from: Some(replaced) }));
@@ -458,7 +464,8 @@ fn a_member_that_is_replaced_gives_its_vote_away_although_another_voter_is_silen
 #[test]
 fn a_retired_member_gives_its_vote_away_although_another_voter_is_silent() {
     let ring = with_settled_voters(3, 1);
-    let (retired, silent) = (MemberId(0), voter_of(&ring, MemberId(1)));
+    let retired = MemberId(0);
+    let silent = voter_of(&ring, MemberId(1));
     let voter = voter_of(&ring, retired);
     let (mut ring, spare) = with_spare_of(ring, retired);
     // This is the state after the replacement has finished.

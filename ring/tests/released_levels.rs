@@ -134,7 +134,8 @@ fn command(rng: &mut Rng, ring: &Value, level: u64) -> Value {
         }}),
         3 => json!({"place": {"member": id, "placement": {"zone": rng.one_of(["a", "b"]), "node": "n"}}}),
         4..=6 => {
-            let (boot, supported) = (1 + rng.below(9), if rng.once_in(9) { level - 1 } else { level + rng.below(3) });
+            let boot = 1 + rng.below(9);
+            let supported = if rng.once_in(9) { level - 1 } else { level + rng.below(3) };
             let presence = presence(rng, id, boot, supported);
             json!({"announce": {"member": id, "ifVersion": if_version, "presence": presence}})
         }
@@ -164,7 +165,8 @@ fn command(rng: &mut Rng, ring: &Value, level: u64) -> Value {
                 8 => json!({"startEmpty": {"on": process}}),
                 _ => json!({"recover": {"on": process, "position": {"epoch": 1, "seq": rng.below(9)}}}),
             };
-            let (if_epoch, if_version) = (number(rng, &now["epoch"]), number(rng, &now["version"]));
+            let if_epoch = number(rng, &now["epoch"]);
+            let if_version = number(rng, &now["version"]);
             json!({"shard": {"shard": shard, "ifEpoch": if_epoch, "ifVersion": if_version, "change": change}})
         }
     }
@@ -268,7 +270,8 @@ fn at_a_released_level_commands_have_the_same_results_as_in_that_release() {
 
 #[test]
 fn the_random_commands_meet_every_rule_of_the_first_level() {
-    let (mut taken, mut refused) = (BTreeSet::new(), BTreeMap::<String, u32>::new());
+    let mut taken = BTreeSet::new();
+    let mut refused = BTreeMap::<String, u32>::new();
     for Step { done, outcome } in (0..SEEDS).flat_map(|seed| run(1, seed)) {
         match outcome {
             Ok(_) if done["shard"].is_object() => drop(taken.insert(name(&done["shard"]["change"]))),

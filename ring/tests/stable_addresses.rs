@@ -8,14 +8,17 @@ const SHARD: ShardId = ShardId(0);
 
 fn presence(member: MemberId, level: u32) -> Presence {
     let address = Address { host: format!("10.0.0.{member}"), client_port: 1, peer_port: 2, http_port: 3 };
-    let (boot, voter) = (BootId(member.0.into()), VoterId(member.0.into()));
+    let boot = BootId(member.0.into());
+    let voter = VoterId(member.0.into());
     Presence { boot, voter, address, feature_level: FeatureLevel(level), pod: None, disk: None }
 }
 
 /// One shard, whose members 1 and 2 are in sync.
 fn ring(level: u32) -> Ring {
     let founder = |member: u32| {
-        let (member, template, placement) = (MemberId(member), String::new(), Placement::default());
+        let member = MemberId(member);
+        let template = String::new();
+        let placement = Placement::default();
         (member, FoundingMember { shard: Some(SHARD), template, placement, presence: presence(member, level) })
     };
     Ring::form(&Formation {
@@ -185,7 +188,8 @@ fn an_address_routes_to_the_primary_while_it_has_no_usable_member() {
 /// A retired member's address keeps routing to that member until the operator's next reconcile.
 #[test]
 fn a_primary_is_not_assigned_the_address_of_a_retired_member() {
-    let (primary, replica) = (MemberId(1), MemberId(2));
+    let primary = MemberId(1);
+    let replica = MemberId(2);
     let both_replaced = |ring: &Ring| {
         let (ring, other) = add_spare(ring, replica);
         let (ring, successor) = add_spare(&ring, primary);
@@ -256,10 +260,13 @@ fn random_command(rng: &mut Rng, ring: &Ring) -> Option<Command> {
 
 #[test]
 fn members_never_share_or_change_a_stable_address() {
-    let (mut taken, mut waited, mut primaries_waited) = (0, 0, 0);
+    let mut taken = 0;
+    let mut waited = 0;
+    let mut primaries_waited = 0;
     for seed in 0..500 {
         let has_addresses = seed % 4 > 0;
-        let (mut rng, mut ring) = (Rng(seed), if has_addresses { with_hosts(&ring(6)) } else { ring(6) });
+        let mut rng = Rng(seed);
+        let mut ring = if has_addresses { with_hosts(&ring(6)) } else { ring(6) };
         for _ in 0..200 {
             let Some(Ok(next)) = random_command(&mut rng, &ring).map(|command| ring.apply(&command)) else { continue };
             next.check().unwrap_or_else(|broken| panic!("seed {seed}: {broken}"));
@@ -271,7 +278,8 @@ fn members_never_share_or_change_a_stable_address() {
             let has_free = (0..=next.settings.copies).any(|number| !numbers.contains(&StableAddress(number)));
             let primary = next.shards[&SHARD].primary.member;
             let waiting = || next.members_of(SHARD).filter(|(_, member)| member.stable_address.is_none());
-            let (waits, primary_waits) = (waiting().count(), waiting().any(|(id, _)| id == primary));
+            let waits = waiting().count();
+            let primary_waits = waiting().any(|(id, _)| id == primary);
             let may_wait = usize::from(primary_waits && has_addresses);
             assert!(waits == may_wait || !has_free, "seed {seed}: a member waits although an address is free");
             let address = |ring: &Ring| ring.stable_address_of(primary).map(|(_, number, _)| number);

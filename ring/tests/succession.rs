@@ -77,7 +77,8 @@ fn each_shard_continues_with_its_in_sync_copies_and_the_most_advanced_serves() {
         succession(former.clone(), &[(2, 2, at(1, 7)), (3, 3, at(1, 9)), (4, 4, at(1, 5)), (5, 5, at(1, 6))]);
     let ring = Ring::succeed(&succession).unwrap();
     assert_eq!(ring.check(), Ok(()));
-    let (first, second) = (&ring.shards[&FIRST], &ring.shards[&SECOND]);
+    let first = &ring.shards[&FIRST];
+    let second = &ring.shards[&SECOND];
     assert_eq!(first.primary, holder(3));
     assert_eq!(first.in_sync, BTreeMap::from([2, 3].map(|id| (holder(id).member, holder(id).boot))));
     // Member 5 is ahead, but it was out of sync, so it may lack acknowledged writes.

@@ -124,7 +124,9 @@ fn no_client_ever_changes_a_user_of_the_resource() {
         seed = seed * 48_271 % 0x7FFF_FFFF;
         seed % n
     };
-    let (mut ring, mut taken, mut refused) = (ring(6), 0, 0);
+    let mut ring = ring(6);
+    let mut taken = 0;
+    let mut refused = 0;
     for _ in 0..20_000 {
         let author = if below(4) == 0 { Author::Resource } else { Author::Client };
         let named =

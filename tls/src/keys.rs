@@ -298,8 +298,10 @@ mod tests {
 
     #[test]
     fn the_name_of_members_does_not_replace_a_client_certificate() {
-        let (secrets, provider) = (Secrets::parse("secret").unwrap(), crate::provider());
-        let (open, mutual) = (MemberKeys::new(&secrets).unwrap(), MemberKeys::mutual(&secrets).unwrap());
+        let secrets = Secrets::parse("secret").unwrap();
+        let provider = crate::provider();
+        let open = MemberKeys::new(&secrets).unwrap();
+        let mutual = MemberKeys::mutual(&secrets).unwrap();
         let member = open.connector.0.config();
         assert_eq!((handshake(member, &open), handshake(member, &mutual)), (Ok(()), Ok(())));
         let mut other = ClientConfig::clone(member);

@@ -19,7 +19,8 @@ fn self_signed() -> (rcgen::Certificate, KeyPair) {
 
 #[test]
 fn files_are_read_as_editors_and_shells_leave_them() {
-    let ((own, key), (issuer, _)) = (self_signed(), self_signed());
+    let (own, key) = self_signed();
+    let (issuer, _) = self_signed();
     let forms: [fn(&str) -> Vec<u8>; 8] = [
         |text| format!("\u{feff}{text}").into(),
         |text| format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect(),
@@ -42,7 +43,8 @@ fn files_are_read_as_editors_and_shells_leave_them() {
 #[test]
 fn the_error_for_a_wrong_file_describes_its_contents() {
     let (own, key) = self_signed();
-    let (own, key) = (own.pem(), key.serialize_pem());
+    let own = own.pem();
+    let key = key.serialize_pem();
     for (chain, key, cause) in [
         (&*key, &*own, "swapped"),
         (&own, &own, "only a certificate"),
@@ -62,7 +64,8 @@ fn the_error_for_a_wrong_file_describes_its_contents() {
 
 #[test]
 fn a_server_certificate_in_the_bundle_is_trusted_for_its_names_and_dates() {
-    let ((given, _), (other, _)) = (self_signed(), self_signed());
+    let (given, _) = self_signed();
+    let (other, _) = self_signed();
     let authorities = Authorities::parse(given.pem().as_bytes()).unwrap();
     let verify = |certificate: &rcgen::Certificate, name: &'static str, year: u64| {
         let now = UnixTime::since_unix_epoch(Duration::from_secs((year - 1970) * 365 * 86_400));
@@ -108,7 +111,8 @@ fn damaged_files_cause_no_panic_and_no_message_quotes_the_key() {
     let (own, key) = self_signed();
     let both = key.serialize_pem() + &own.pem();
     let secret_line = both.lines().nth(2).unwrap();
-    let (files, mut accepted) = ([both.as_bytes(), own.der(), key.serialized_der()], 0);
+    let files = [both.as_bytes(), own.der(), key.serialized_der()];
+    let mut accepted = 0;
     for (seed, file) in (0..1_500).zip(files.iter().cycle()) {
         let bytes = mutated(file, seed);
         let read = std::panic::catch_unwind(|| {

@@ -122,7 +122,8 @@ impl Deployment {
     }
 
     fn start_valkey(&mut self, programs: &Programs, options: &[&str]) -> anyhow::Result<u16> {
-        let (port, mut command) = (free_port(), Command::new(&programs.valkey));
+        let port = free_port();
+        let mut command = Command::new(&programs.valkey);
         command.args(["--bind", "127.0.0.1", "--port", &port.to_string(), "--save", "", "--dir"]).arg(&self.folder);
         command.args(["--repl-diskless-sync-delay", "0", "--repl-diskless-load", "swapdb"]).args(options);
         let pid = self.spawn(&mut command)?;
@@ -141,7 +142,8 @@ impl Deployment {
 
     fn start_twemproxy(&mut self, programs: &Programs) -> anyhow::Result<()> {
         (0..3).try_for_each(|_| self.start_valkey_shard(programs))?;
-        let (port, file) = (free_port(), self.folder.join("twemproxy.yaml"));
+        let port = free_port();
+        let file = self.folder.join("twemproxy.yaml");
         let mut lines =
             vec![format!("bench:\n  listen: 127.0.0.1:{port}\n  redis: true\n  hash: murmur\n  servers:\n")];
         lines.extend(self.asynchronous.iter().map(|port| format!("    - 127.0.0.1:{port}:1\n")));

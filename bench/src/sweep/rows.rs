@@ -44,13 +44,15 @@ pub(super) struct Commands {
 }
 
 pub(super) fn all() -> anyhow::Result<Vec<Row>> {
-    let (mut rows, mut section) = (Vec::new(), None);
+    let mut rows = Vec::new();
+    let mut section = None;
     for line in TABLE.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
         if let Some((header, set_up)) = line.strip_prefix('[').and_then(|rest| rest.split_once("] ")) {
             let [value, small, large] = header.split(' ').collect::<Vec<_>>()[..] else {
                 anyhow::bail!("a section needs a name and two sizes: {line}");
             };
-            let (small, large): (usize, usize) = (small.parse()?, large.parse()?);
+            let small: usize = small.parse()?;
+            let large: usize = large.parse()?;
             section = Some((value, [small, large, 10 * large], set_up));
             continue;
         }

@@ -48,7 +48,8 @@ fn ratio(measure: &Measure) -> Option<f64> {
 /// Describes two measures if they are one row at a size and at ten times that size, and the ratio grows too much.
 fn faster_growth(pair: &[Measure]) -> Option<String> {
     let [large, tenfold] = pair else { return None };
-    let (before, after) = (ratio(large)?, ratio(tenfold)?);
+    let before = ratio(large)?;
+    let after = ratio(tenfold)?;
     (tenfold.name.strip_suffix('0') == Some(&large.name) && after > GROWTH_MAX * before)
         .then(|| format!("{}: from {} to {}", tenfold.name, format_number(before), format_number(after)))
 }

@@ -108,7 +108,8 @@ impl Replay {
 
     /// Runs the requests, and returns whether each was a hit.
     pub(super) fn run(&mut self, requests: &[u64]) -> anyhow::Result<Vec<bool>> {
-        let (mut hits, mut totals) = (Vec::with_capacity(requests.len()), Lookups::default());
+        let mut hits = Vec::with_capacity(requests.len());
+        let mut totals = Lookups::default();
         for &key in requests {
             if self.now.0.is_multiple_of(1_000) {
                 self.engine.update_hit_curves(self.now, |_| totals);

@@ -60,7 +60,9 @@ pub(super) fn lru(requests: &[u64], sizes: &[u64], capacity: u64) -> Vec<bool> {
 /// Greedy-Dual-Size-Frequency (Cherkasova, 1998): a key's priority is the last victim's priority, plus the key's use
 /// count divided by its size.
 fn gdsf(requests: &[u64], sizes: &[u64], capacity: u64) -> Vec<bool> {
-    let (mut cache, mut uses, mut floor) = (Queue::new(sizes), HashMap::<u64, u64>::new(), 0);
+    let mut cache = Queue::new(sizes);
+    let mut uses = HashMap::<u64, u64>::new();
+    let mut floor = 0;
     let access = |&key: &u64| {
         let is_hit = cache.remove(key);
         let uses = uses.entry(key).or_default();
@@ -78,7 +80,8 @@ fn gdsf(requests: &[u64], sizes: &[u64], capacity: u64) -> Vec<bool> {
 /// only if it was used more often than that cache's next victim.
 fn tiny_lfu(requests: &[u64], sizes: &[u64], capacity: u64) -> Vec<bool> {
     const COUNT_MAX: u8 = 15;
-    let (window_bytes, main_bytes) = (capacity / 100, capacity - capacity / 100);
+    let window_bytes = capacity / 100;
+    let main_bytes = capacity - capacity / 100;
     let halving_period = 10 * capacity * sizes.len() as u64 / sizes.iter().sum::<u64>();
     let [mut window, mut probation, mut protected] = [(); 3].map(|()| Queue::new(sizes));
     let mut counts = HashMap::<u64, u8>::new();

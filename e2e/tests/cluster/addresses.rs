@@ -217,7 +217,8 @@ impl Variant {
 
     /// A member on this node, preferably a primary.
     async fn member_on(&self, node: &str) -> Result<Option<MemberId>> {
-        let (ring, pods) = (self.cache.ring().await?, self.cache.pods().await?);
+        let ring = self.cache.ring().await?;
+        let pods = self.cache.pods().await?;
         let is_on_node = |id: &MemberId| pods.get(&self.cache.pod_name(*id)).and_then(node_of) == Some(node);
         let copies = ring.shards.values().flat_map(|shard| shard.in_sync.keys().copied());
         Ok(copies.filter(is_on_node).max_by_key(|id| ring.is_primary(*id)))

@@ -86,7 +86,8 @@ fn a_full_shard_refused_clients_and_paused_maintenance_fire_alerts() {
         let (primary, _) = cache.primary_and_replica(0).await?;
         let used = async || Ok::<_, anyhow::Error>(cache.status_of(&cache.pod_name(primary)).await?.used_bytes);
         // Keys with more digits may need a larger allocation, so the sample must cover most of the final keys.
-        let (max, sample) = (64_u64 << 20, 100_000);
+        let max = 64_u64 << 20;
+        let sample = 100_000;
         let before = used().await?;
         fixture.preload_other(&cache, sample, "load").await?;
         let bytes_per_key = (used().await?.saturating_sub(before)) / sample;

@@ -160,7 +160,8 @@ fn spec_of(shards: u16) -> Value {
 async fn create_origin(fixture: &Fixture) -> Result<Cache> {
     fixture.ensure_operator().await?;
     clear(fixture).await?;
-    let (origin, mut spec) = (Cache::new(&fixture.kubernetes, ORIGIN), spec_of(2));
+    let origin = Cache::new(&fixture.kubernetes, ORIGIN);
+    let mut spec = spec_of(2);
     spec["backup"] = json!({ "to": "s3://backups/e2e", "secretName": "s3" });
     origin.apply(&spec).await?;
     s3::start(fixture).await?;

@@ -162,7 +162,8 @@ pub(crate) async fn client(pod: &str, step: &str, buckets: &[&Credential]) -> Re
 /// Deletes a bucket, and waits until its Service and its Secret are deleted too.
 pub(crate) async fn delete(name: &str) -> Result<()> {
     kubectl(&["-n", NAMESPACE, "delete", "cachebucket", name, "--ignore-not-found"]).await?;
-    let (service, secret) = (format!("service/{name}"), format!("secret/{name}"));
+    let service = format!("service/{name}");
+    let secret = format!("secret/{name}");
     wait_for(&format!("the objects of the bucket {name} to go"), TIMEOUT, || async {
         let left = kubectl(&["-n", NAMESPACE, "get", &service, &secret, "--ignore-not-found", "-o", "name"]).await?;
         Ok(if left.trim().is_empty() { Ok(()) } else { Err(format!("there is {left}")) })

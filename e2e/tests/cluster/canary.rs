@@ -90,7 +90,8 @@ async fn check_rollback(
     cache.delete().await?;
     cache.apply(&spec).await?;
     cache.wait_settled(SETTLE_TIMEOUT).await?;
-    let (before, canary) = (processes(&cache.pods().await?), cache.ring().await?.next_serial);
+    let before = processes(&cache.pods().await?);
+    let canary = cache.ring().await?.next_serial;
     let mut run = Run::start(fixture, cache, &cache.name, &[]).await?;
     ensure!(!prometheus.firing(&cache.name).await?.contains("RollAborted"), "RollAborted fires before any roll");
 
@@ -121,7 +122,8 @@ async fn check_rollback(
     ensure!(degraded.contains(&format!("the rolling update to {} was aborted", image(tag))), "{degraded}");
     wait_for_event(cache, "RollAborted").await?;
     prometheus.wait_for_alert("RollAborted", &cache.name, SETTLE_TIMEOUT).await?;
-    let (now, after) = (cache.object().await?, processes(&cache.pods().await?));
+    let now = cache.object().await?;
+    let after = processes(&cache.pods().await?);
     ensure!(now["spec"] == patched["spec"], "the specification was changed to {}", now["spec"]);
     ensure!(before == after, "members were touched: {before:?} -> {after:?}");
     ensure!(cache.ring().await?.next_serial == canary.next(), "more than one member was made");
@@ -146,7 +148,8 @@ async fn check_good_image(fixture: &Fixture, prometheus: &Prometheus, cache: &Ca
 /// Checks that the canary became primary and crashed before handing its shard back. A crash as replica would not
 /// exercise a failover.
 async fn check_crashed_as_primary(cache: &Cache) -> Result<()> {
-    let (report, ring) = (cache.object().await?["status"]["canary"].take(), cache.ring().await?);
+    let report = cache.object().await?["status"]["canary"].take();
+    let ring = cache.ring().await?;
     let changes = ring.shards.values().map(|shard| shard.epoch.0.saturating_sub(FIRST_EPOCH)).sum::<u64>();
     let doubts = report["doubts"].as_u64().unwrap_or(0);
     ensure!(

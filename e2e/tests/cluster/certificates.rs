@@ -103,11 +103,13 @@ async fn create_secrets() -> Result<(String, String)> {
     let names = [NAME.to_owned(), format!("{NAME}.{NAMESPACE}.svc"), format!("*.{NAME}-members.{NAMESPACE}.svc")];
     let server = rcgen::generate_simple_self_signed(names)?;
     apply_tls_secret("mutual-tls", &server.cert.pem(), &server.signing_key.serialize_pem()).await?;
-    let (mut ca, mut client) = (CertificateParams::default(), CertificateParams::default());
+    let mut ca = CertificateParams::default();
+    let mut client = CertificateParams::default();
     ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     client.is_ca = IsCa::ExplicitNoCa;
     client.distinguished_name.push(DnType::CommonName, "shop");
-    let (ca, key) = (CertifiedIssuer::self_signed(ca, KeyPair::generate()?)?, KeyPair::generate()?);
+    let ca = CertifiedIssuer::self_signed(ca, KeyPair::generate()?)?;
+    let key = KeyPair::generate()?;
     let secret = json!({
         "apiVersion": "v1",
         "kind": "Secret",

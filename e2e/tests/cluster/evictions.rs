@@ -19,7 +19,8 @@ fn an_eviction_is_refused_until_the_spare_is_in_sync() {
         fixture.ensure_preloaded().await?;
         let (_, copy) = fixture.cache.primary_and_replica(1).await?;
         let pod = fixture.cache.pod(copy).await?;
-        let (name, node) = (fixture.cache.pod_name(copy), node_of(&pod).unwrap_or_default().to_owned());
+        let name = fixture.cache.pod_name(copy);
+        let node = node_of(&pod).unwrap_or_default().to_owned();
         let mut run = Run::start(&fixture, &fixture.cache, "eviction", &[]).await?;
         run.control_phase().await?;
         run.phase("eviction").await?;

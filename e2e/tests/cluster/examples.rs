@@ -44,7 +44,8 @@ fn every_manifest_in_the_manual_is_accepted() {
         let crd: Value = serde_yaml::from_str(&std::fs::read_to_string(root.join("crds/cachecluster.yaml"))?)?;
         let fields = &crd["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]["spec"]["properties"];
         let pages = run("find", &[&root.join("docs").to_string_lossy(), "-name", "*.md"]).await?;
-        let (mut checked, mut refusals) = (0, Vec::new());
+        let mut checked = 0;
+        let mut refusals = Vec::new();
         for page in pages.lines().map(Path::new).chain([root.join("README.md").as_path()]) {
             for manifest in yaml_in(page)?.into_iter().filter_map(|document| as_manifest(document, fields)) {
                 let apply = ["-n", "default", "apply", "--dry-run=server", "--validate=strict", "-f", "-"];

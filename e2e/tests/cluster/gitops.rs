@@ -148,7 +148,8 @@ async fn check_bad_changes(fixture: &Fixture, cache: &Cache) -> Result<()> {
 async fn wait_for_health(fixture: &Fixture, resource: &str, state: &str, expected: &str) -> Result<()> {
     wait_for(&format!("{resource} to be {state} and {expected}"), TIMEOUT, || async {
         let object = get(resource).await?;
-        let (status, health) = (&object["status"], health_of(fixture, &object).await?);
+        let status = &object["status"];
+        let health = health_of(fixture, &object).await?;
         let is_reached = health == expected && (status["state"] == state || status["phase"] == state);
         Ok(if is_reached { Ok(()) } else { Err(format!("{health}: {}", status["conditions"])) })
     })

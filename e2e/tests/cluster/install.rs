@@ -22,7 +22,8 @@ fn a_cluster_becomes_ready_and_serves_ordinary_clients() {
 }
 
 async fn check_copies_are_spread(fixture: &Fixture) -> Result<()> {
-    let (ring, pods) = (fixture.cache.ring().await?, fixture.cache.pods().await?);
+    let ring = fixture.cache.ring().await?;
+    let pods = fixture.cache.pods().await?;
     ensure!(ring.shards.len() == usize::from(SHARDS), "{} shards", ring.shards.len());
     for (id, shard) in &ring.shards {
         let nodes: BTreeSet<_> =

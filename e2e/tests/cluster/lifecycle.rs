@@ -104,7 +104,9 @@ async fn upgrade_operator(fixture: &Fixture, run: &mut Run, release: &Release) -
 }
 
 async fn upgrade_members(fixture: &Fixture, run: &mut Run, release: &Release) -> Result<()> {
-    let (cache, old, new) = (&fixture.cache, &release.chart.node_image, &fixture.settings.node_image);
+    let cache = &fixture.cache;
+    let old = &release.chart.node_image;
+    let new = &fixture.settings.node_image;
     let level = cache.ring().await?.feature_level;
     run.phase("some members new").await?;
     cache.patch(&json!({ "image": new })).await?;
@@ -128,7 +130,8 @@ async fn upgrade_members(fixture: &Fixture, run: &mut Run, release: &Release) ->
 async fn drain(fixture: &Fixture, run: &mut Run) -> Result<()> {
     run.phase("drain").await?;
     let (primary, _) = fixture.cache.primary_and_replica(0).await?;
-    let (pod, node) = (fixture.cache.pod_name(primary), node_of_member(&fixture.cache, primary).await?);
+    let pod = fixture.cache.pod_name(primary);
+    let node = node_of_member(&fixture.cache, primary).await?;
     ensure!(fixture.kubernetes.evict(&pod).await?.is_err(), "{pod} was evicted while nothing could replace it");
     // The S3 server's pod has no controller, and kubectl refuses to drain such a pod.
     let timeout = format!("--timeout={}s", SETTLE_TIMEOUT.as_secs());

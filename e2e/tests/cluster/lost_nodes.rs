@@ -77,7 +77,8 @@ fn the_standby_takes_over_when_the_leading_operators_node_is_lost() {
     run_test("the_standby_takes_over_when_the_leading_operators_node_is_lost", |fixture| async move {
         fixture.require_node_access()?;
         fixture.ensure_preloaded().await?;
-        let (cache, leader) = (&fixture.cache, fixture.kubernetes.leading_operator().await?);
+        let cache = &fixture.cache;
+        let leader = fixture.kubernetes.leading_operator().await?;
         let node = node_of(&leader).context("the leader has no node")?;
         let operators = fixture.kubernetes.operator_pods().await?;
         ensure!(operators.iter().any(|pod| node_of(pod) != Some(node)), "the operator's pods share {node}");
@@ -122,7 +123,8 @@ async fn apart_from_the_leader(fixture: &Fixture, cache: &Cache, role: &str) -> 
 async fn seconds_of_failures(fixture: &Fixture, cache: &Cache, action: &str, node: &str) -> Result<f64> {
     let service =
         kubectl(&["-n", NAMESPACE, "get", "service", &cache.name, "-o", "jsonpath={.spec.clusterIP}"]).await?;
-    let (ring, pod) = (cache.ring().await?, fixture.ledger_pod(&[node]).await?);
+    let ring = cache.ring().await?;
+    let pod = fixture.ledger_pod(&[node]).await?;
     let mut command = vec!["-n", NAMESPACE, "exec", &pod, "--", "/usr/bin/python3", "-c", CLIENT, &service];
     command.extend(ring.stable_addresses.addresses.hosts.values().flatten().map(String::as_str));
     let event = async {

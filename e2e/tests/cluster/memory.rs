@@ -39,8 +39,8 @@ fn values_grow_under_every_other_policy() {
 async fn drift(fixture: &Fixture, policy: Option<&str>, loads: &[&str]) -> Result<()> {
     fixture.delete_clusters_except(&[]).await?;
     fixture.ensure_ledgers().await?;
-    let (cache, mut spec) =
-        (Cache::new(&fixture.kubernetes, NAME), json!({ "shards": 1, "copies": 2, "clusterMode": false }));
+    let cache = Cache::new(&fixture.kubernetes, NAME);
+    let mut spec = json!({ "shards": 1, "copies": 2, "clusterMode": false });
     if let Some(policy) = policy {
         spec["memory"] = json!({ "policy": policy });
     }

@@ -175,7 +175,8 @@ fn a_deleted_namespace_and_outdated_crds_do_not_stop_the_operator() {
 fn a_pair_whose_data_pods_are_killed_together_serves_again() {
     run_test("a_pair_whose_data_pods_are_killed_together_serves_again", |fixture| async move {
         let cache = create_cluster(&fixture, json!({ "clusterMode": false })).await?;
-        let (started, data) = (Instant::now(), format!("{},ringmaster.dev/holds=data", selector_of(&cache)));
+        let started = Instant::now();
+        let data = format!("{},ringmaster.dev/holds=data", selector_of(&cache));
         in_namespace(&["delete", "pods", "-l", &data, "--force", "--grace-period=0"]).await?;
         cache.wait_for_condition("DataLost", "True", TIMEOUT).await?;
         cache.wait_settled(TIMEOUT + ringmaster_ring::LONG_LEASE).await?;

@@ -149,7 +149,8 @@ fn operator_writes(log: &Path, from: u64) -> Result<(usize, Vec<String>)> {
     let user = format!("system:serviceaccount:{OPERATOR_NAMESPACE}:");
     let mut file = File::open(log)?;
     file.seek(SeekFrom::Start(from))?;
-    let (mut renewals, mut others) = (0, Vec::new());
+    let mut renewals = 0;
+    let mut others = Vec::new();
     for line in BufReader::new(file).lines() {
         let Ok(event) = serde_json::from_str::<Value>(&line?) else { continue };
         let by_operator = event["user"]["username"].as_str().is_some_and(|name| name.starts_with(&user));

@@ -89,7 +89,8 @@ fn a_rollout_of_every_member_is_not_noticed() {
 fn small_shards_accept_writes_while_their_members_are_replaced() {
     run_test("small_shards_accept_writes_while_their_members_are_replaced", |fixture| async move {
         fixture.ensure_preloaded().await?;
-        let (small, keys) = (Cache::new(&fixture.kubernetes, "small"), 70_000);
+        let small = Cache::new(&fixture.kubernetes, "small");
+        let keys = 70_000;
         // Two shards of about 10 MB, which fits into a primary's log, so spares sync from the log alone and at full
         // speed.
         small

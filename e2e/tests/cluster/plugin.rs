@@ -47,7 +47,8 @@ async fn check_commands(fixture: &Fixture) -> Result<()> {
     std::fs::write(&file, kubeconfig.to_string())?;
 
     let (proxy, tunnels) = start_proxy(server).await?;
-    let (program, name) = (plugin()?, fixture.cache.name.as_str());
+    let program = plugin()?;
+    let name = fixture.cache.name.as_str();
     for (no_proxy, is_proxied) in [("localhost,127.0.0.1,".to_owned(), true), (format!(".example,{node}"), false)] {
         let variables =
             [format!("KUBECONFIG={}", file.display()), format!("HTTPS_PROXY={proxy}"), format!("NO_PROXY={no_proxy}")];
@@ -67,7 +68,8 @@ async fn check_commands(fixture: &Fixture) -> Result<()> {
 
 /// Starts an HTTP proxy that connects only to `server`. Returns its URL and the count of its tunnels.
 async fn start_proxy(server: String) -> Result<(String, Arc<AtomicUsize>)> {
-    let (listener, tunnels) = (TcpListener::bind("127.0.0.1:0").await?, Arc::new(AtomicUsize::new(0)));
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let tunnels = Arc::new(AtomicUsize::new(0));
     let started = (format!("http://{}", listener.local_addr()?), Arc::clone(&tunnels));
     tokio::spawn(async move {
         while let Ok((client, _)) = listener.accept().await {

@@ -47,7 +47,8 @@ fn automatic_waits_fail_neither_busy_clients_nor_idle_pools() {
         cache.wait_settled(TIMEOUT).await?;
 
         run.phase("roll").await?;
-        let (before, started) = (cache.pods().await?, Instant::now());
+        let before = cache.pods().await?;
+        let started = Instant::now();
         cache.patch(&json!({ "resources": { "requests": { "cpu": "101m" } } })).await?;
         cache.wait_settled(TIMEOUT).await?;
         record_time("rolling update of 3 x 2, until the last old pod is gone", started)?;
@@ -61,8 +62,9 @@ fn automatic_waits_fail_neither_busy_clients_nor_idle_pools() {
 
 /// Prefers a node without the operator, because rescheduling the operator would add to the measured time.
 async fn node_of_a_primary(fixture: &Fixture, cache: &Cache) -> Result<String> {
-    let (ring, pods, operator) =
-        (cache.ring().await?, cache.pods().await?, fixture.kubernetes.leading_operator().await?);
+    let ring = cache.ring().await?;
+    let pods = cache.pods().await?;
+    let operator = fixture.kubernetes.leading_operator().await?;
     let nodes = ring.shards.values().filter_map(|shard| node_of(pods.get(&cache.pod_name(shard.primary.member))?));
     let node = nodes.min_by_key(|node| node_of(&operator) == Some(node));
     node.map(str::to_owned).context("no primary has a node")

@@ -71,7 +71,8 @@ fn steps(page: &str) -> Result<Vec<(&str, &str)>> {
 /// Whether the output is as expected, where `...` matches any text and whitespace is ignored.
 fn matches(expected: &str, output: &str) -> bool {
     let squeeze = |text: &str| text.split_whitespace().collect::<String>();
-    let (parts, output): (Vec<String>, _) = (expected.split("...").map(squeeze).collect(), squeeze(output));
+    let parts: Vec<String> = expected.split("...").map(squeeze).collect();
+    let output = squeeze(output);
     let [first, middle @ .., last] = parts.as_slice() else { return squeeze(expected) == output };
     let between = output.strip_prefix(first).and_then(|rest| rest.strip_suffix(last));
     between.and_then(|rest| middle.iter().try_fold(rest, |rest, part| Some(rest.split_once(part)?.1))).is_some()

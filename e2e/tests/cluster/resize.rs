@@ -32,7 +32,8 @@ fn memory_is_raised_under_load_without_a_new_pod() {
         cache.wait_settled(SETTLE_TIMEOUT).await?;
         let before = processes(&cache.pods().await?);
         let (primary, copy) = cache.primary_and_replica(0).await?;
-        let (primary, copy) = (cache.pod_name(primary), cache.pod_name(copy));
+        let primary = cache.pod_name(primary);
+        let copy = cache.pod_name(copy);
         ensure!(
             cache.status_of(&primary).await?.room_bytes == Some(BEFORE),
             "{primary} does not know its container's limit"

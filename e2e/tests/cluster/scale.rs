@@ -244,8 +244,10 @@ async fn check_still_migrating(fixture: &Fixture, migration: &SlotMove) -> Resul
 async fn finish(fixture: &Fixture, run: Run) -> Result<RunOutcome> {
     let outcome = run.finish().await?;
     for phase in outcome.sampled.phases.iter().skip(1) {
-        let (name, takeovers) = (&phase.name, phase.takeovers_in_moves);
-        let (rate, errors) = (outcome.writes_per_s(name), outcome.errors(name));
+        let name = &phase.name;
+        let takeovers = phase.takeovers_in_moves;
+        let rate = outcome.writes_per_s(name);
+        let errors = outcome.errors(name);
         let line = format!(
             "{rate:.0} writes/s (goal: {WRITES_PER_S_GOAL}), {errors} errors, {takeovers} takeovers in mid move"
         );

@@ -104,7 +104,8 @@ async fn roll_out_while_connecting(fixture: &Fixture, cache: &Cache) -> Result<(
 /// Promotes the replica while clients connect. Returns the counter.
 async fn hand_over(fixture: &Fixture, cache: &Cache) -> Result<u64> {
     let (_, replica) = cache.primary_and_replica(0).await?;
-    let (mut count, is_promoted) = (increment_once_usable(fixture).await?, Cell::new(false));
+    let mut count = increment_once_usable(fixture).await?;
+    let is_promoted = Cell::new(false);
     let clients = async {
         loop {
             let is_last = is_promoted.get();
@@ -141,7 +142,8 @@ async fn increment_once_usable(fixture: &Fixture) -> Result<u64> {
 }
 
 async fn increment(fixture: &Fixture) -> Result<u64> {
-    let (pod, connections) = (fixture.ledger_pod(&[]).await?, CONNECTIONS.to_string());
+    let pod = fixture.ledger_pod(&[]).await?;
+    let connections = CONNECTIONS.to_string();
     let command = ["-n", NAMESPACE, "exec", &pod, "--", "/usr/bin/python3", "-c", CLIENT, NAME, &connections];
     Ok(kubectl(&command).await?.trim().parse()?)
 }

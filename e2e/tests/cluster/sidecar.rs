@@ -128,7 +128,8 @@ fn the_chart_injects_the_container_that_the_plugin_prints() {
             let pod = run_with_input("kubectl", &arguments, &pod.to_string()).await?;
             anyhow::Ok(serde_json::from_str::<Value>(&pod)?["spec"].take())
         };
-        let (expected, mut labelled) = (admitted(json!({}), &printed).await?, json!({ "labels": { LABEL: NAME } }));
+        let expected = admitted(json!({}), &printed).await?;
+        let mut labelled = json!({ "labels": { LABEL: NAME } });
         fixture.install(&fixture.settings.chart(), &["--set", "sidecarInjection.enabled=true"]).await?;
         wait_for("a labelled pod to get the sidecar", Duration::from_secs(20), || async {
             let injected = admitted(labelled.clone(), &Value::Null).await?;
@@ -200,7 +201,8 @@ async fn observe(
     event: impl Future<Output = Result<()>>,
 ) -> Result<Value> {
     let node = node_of_member(cache, cache.primary_and_replica(0).await?.0).await?;
-    let (elsewhere, first) = (format!("--field-selector=spec.nodeName!={node}"), "jsonpath={.items[0].metadata.name}");
+    let elsewhere = format!("--field-selector=spec.nodeName!={node}");
+    let first = "jsonpath={.items[0].metadata.name}";
     let pod = kubectl(&["-n", NAMESPACE, "get", "pods", "-l", "app=application", &elsewhere, "-o", first]).await?;
     let python = async |script, argument| {
         let exec = ["-n", NAMESPACE, "exec", &pod, "-c", "application", "--"];
@@ -220,7 +222,8 @@ async fn observe(
 }
 
 async fn drain_primary(fixture: &Fixture, cache: &Cache, what: &str) -> Result<()> {
-    let (node, began) = (node_of_member(cache, cache.primary_and_replica(0).await?.0).await?, Instant::now());
+    let node = node_of_member(cache, cache.primary_and_replica(0).await?.0).await?;
+    let began = Instant::now();
     fixture.kubernetes.drain(&node, TIMEOUT.as_secs()).await?;
     record(
         &fixture.settings,

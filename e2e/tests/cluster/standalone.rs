@@ -139,7 +139,8 @@ async fn use_server(fixture: &Fixture, round: u32, restarts: i32) -> Result<Pod>
         Ok(if is_serving { Ok(pod) } else { Err(format!("{:?}", pod.status)) })
     })
     .await?;
-    let (client, round) = (fixture.ledger_pod(&[]).await?, round.to_string());
+    let client = fixture.ledger_pod(&[]).await?;
+    let round = round.to_string();
     let python = ["-n", NAMESPACE, "exec", &client, "--", "/usr/bin/python3", "-c", CLIENT, address_of(&pod)?, &round];
     kubectl(&python).await?;
     Ok(pod)

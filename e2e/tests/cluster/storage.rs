@@ -29,7 +29,8 @@ fn all_pods_deleted_by_force_at_once_lose_nothing_acknowledged() {
         // Wait for stable addresses. go-redis would take minutes to find the cluster if it knew only the addresses of
         // deleted pods.
         cache.wait_for_stable_addresses(SHARDS).await?;
-        let (pvcs, before) = (pvcs_of(&cache).await?, processes(&cache.pods().await?));
+        let pvcs = pvcs_of(&cache).await?;
+        let before = processes(&cache.pods().await?);
         // Use a `Trial`, because the sampler of a `Run` tracks members by their addresses, all of which change here.
         let mut trial = Trial::start(&fixture, &cache.name, "power-cut", &[]).await?;
         trial.control_phase().await?;
@@ -64,7 +65,8 @@ fn all_pods_deleted_by_force_at_once_lose_nothing_acknowledged() {
 fn a_new_cluster_adopts_all_data_from_the_volumes_of_a_deleted_one() {
     run_test("a_new_cluster_adopts_all_data_from_the_volumes_of_a_deleted_one", |fixture| async move {
         let cache = create_filled(&fixture, json!({})).await?;
-        let (pvcs, mut adopting) = (pvcs_of(&cache).await?, spec(json!({})));
+        let pvcs = pvcs_of(&cache).await?;
+        let mut adopting = spec(json!({}));
         adopting["adoptVolumesOf"] = cache.object().await?["metadata"]["uid"].clone();
         // The same manifest works again, as when a GitOps tool recreates the resource.
         for _ in 0..2 {

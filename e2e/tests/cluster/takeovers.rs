@@ -66,7 +66,8 @@ async fn measure_handovers(
     run.control_phase().await?;
     let mut rounds = Vec::new();
     for (round, shard) in (0..SHARDS).cycle().take(HANDOVERS).enumerate() {
-        let (handover, control) = (format!("handover {round}"), format!("control {round}"));
+        let handover = format!("handover {round}");
+        let control = format!("control {round}");
         run.phase(&format!("before {round}")).await?;
         let (_, replica) = fixture.cache.primary_and_replica(shard).await?;
         run.phase(&handover).await?;
@@ -81,7 +82,10 @@ async fn measure_handovers(
     }
     let outcome = run.finish_without_phases().await?;
     outcome.check_safety()?;
-    let (mut controls, mut writes, mut gaps, mut rate) = (Vec::new(), Vec::new(), Vec::new(), 0.0);
+    let mut controls = Vec::new();
+    let mut writes = Vec::new();
+    let mut gaps = Vec::new();
+    let mut rate = 0.0;
     let mut above_others = Vec::new();
     for (shard, handover, control) in &rounds {
         // Kubernetes' reaction to a handover takes CPU time from all shards, so also subtract the other shards' mean
@@ -115,12 +119,14 @@ fn killed_primaries_lose_nothing_and_are_measured() {
         fixture.require_node_access()?;
         fixture.settings.writes_per_s = 500;
         fixture.ensure_ledgers().await?;
-        let (mut leaders, mut others) = (Vec::new(), Vec::new());
+        let mut leaders = Vec::new();
+        let mut others = Vec::new();
         for first in (0..KILLS).step_by(KILLS_PER_CLUSTER) {
             let mut run = run_on_new_cluster(&fixture, &format!("kills-from-{first}")).await?;
             let mut kills = Vec::new();
             for round in first..first + KILLS_PER_CLUSTER {
-                let (is_leader, phase) = (round % 3 == 0, format!("kill {round}"));
+                let is_leader = round % 3 == 0;
+                let phase = format!("kill {round}");
                 run.phase(&format!("before {round}")).await?;
                 kills.push((is_leader, kill_a_primary(&fixture, &mut run, &phase, is_leader).await?, phase));
             }
@@ -157,7 +163,8 @@ async fn kill_a_primary(fixture: &Fixture, run: &mut Run, phase: &str, is_leader
         Ok(Ok(fixture.cache.ring_leader().await?))
     })
     .await?;
-    let (ring, pods) = (fixture.cache.ring().await?, fixture.cache.pods().await?);
+    let ring = fixture.cache.ring().await?;
+    let pods = fixture.cache.pods().await?;
     let restarts = |id: &MemberId| pods.get(&fixture.cache.pod_name(*id)).map_or(i32::MAX, restarts_of);
     let copies = ring.shards.values().flat_map(|shard| &shard.in_sync);
     let candidates = copies.filter(|(id, _)| (**id == leader) == is_leader);

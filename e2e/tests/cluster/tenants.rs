@@ -98,7 +98,8 @@ async fn as_dev(arguments: &[&str], input: &str) -> Result<String> {
 }
 
 async fn apply(spec: &Value) -> Result<()> {
-    let (version, metadata) = ("cache.ringmaster.dev/v1alpha1", json!({ "name": "sessions" }));
+    let version = "cache.ringmaster.dev/v1alpha1";
+    let metadata = json!({ "name": "sessions" });
     let manifest = json!({ "apiVersion": version, "kind": "CacheCluster", "metadata": metadata, "spec": spec });
     as_dev(&["apply", "-f", "-"], &manifest.to_string()).await.map(drop)
 }

@@ -32,7 +32,8 @@ for at in range(100):
 fn tls_is_enabled_and_disabled_while_clients_write() {
     run_test("tls_is_enabled_and_disabled_while_clients_write", |fixture| async move {
         fixture.ensure_preloaded().await?;
-        let (first, second) = (Certificate::new(&fixture, 30).await?, Certificate::new(&fixture, 60).await?);
+        let first = Certificate::new(&fixture, 30).await?;
+        let second = Certificate::new(&fixture, 60).await?;
         first.apply().await?;
         let mut run = Run::start(&fixture, &fixture.cache, "tls-comes", &[]).await?;
         run.control_phase().await?;

@@ -36,7 +36,8 @@ fn an_upgrade_from_the_newest_release_and_its_rollback_are_not_noticed() {
         let Some(release) = fixture.settings.newest_release.clone() else {
             bail!("{SKIPPED}: E2E_RELEASED names no release");
         };
-        let (old, new) = (&release.chart, fixture.settings.chart());
+        let old = &release.chart;
+        let new = fixture.settings.chart();
         let values = ["-f", &release.values()];
         let plain = Cache::new(&fixture.kubernetes, "plain");
         // The release's own example, which is the shared cluster with defaults, and one with many settings.
@@ -133,7 +134,8 @@ fn the_documented_rollback_of_the_operator_keeps_newer_fields_and_the_password()
         fixture.uninstall().await?;
         fixture.ensure_operator().await?;
         let cache = Cache::new(&fixture.kubernetes, "rolled-back");
-        let (auth, maintenance) = (json!({ "generatePassword": true }), json!({ "onNoRoom": "ReplaceInPlace" }));
+        let auth = json!({ "generatePassword": true });
+        let maintenance = json!({ "onNoRoom": "ReplaceInPlace" });
         let memory = json!({ "max": "64Mi" });
         cache
             .apply(&json!({ "shards": 1, "copies": 1, "memory": memory, "auth": auth, "maintenance": maintenance }))
@@ -161,7 +163,8 @@ fn the_documented_rollback_of_the_operator_keeps_newer_fields_and_the_password()
 #[test]
 fn the_four_documented_steps_upgrade_the_operator_and_a_cluster() {
     run_test("the_four_documented_steps_upgrade_the_operator_and_a_cluster", |fixture| async move {
-        let (settings, cache) = (&fixture.settings, &fixture.cache);
+        let settings = &fixture.settings;
+        let cache = &fixture.cache;
         let Some(release) = &settings.newest_release else {
             bail!("{SKIPPED}: E2E_RELEASED names no release");
         };
@@ -200,7 +203,8 @@ async fn start_phase(runs: &mut [Run], phase: &str) -> Result<()> {
 
 /// The in-sync members, split into those that run this image and the others.
 async fn members_by_image(cache: &Cache, image: &str) -> Result<(Vec<MemberId>, Vec<MemberId>)> {
-    let (ring, images) = (cache.ring().await?, cache.images().await?);
+    let ring = cache.ring().await?;
+    let images = cache.images().await?;
     let in_sync = ring.shards.values().flat_map(|shard| shard.in_sync.keys().copied());
     Ok(in_sync.partition(|id| images.get(&cache.pod_name(*id)).is_some_and(|found| found == image)))
 }

@@ -24,7 +24,8 @@ fn a_zone_aware_client_reads_in_its_own_zone() {
         let cache = Cache::new(&fixture.kubernetes, NAME);
         cache.apply(&json!({ "shards": 1, "copies": 3, "memory": { "max": "64Mi" } })).await?;
         cache.wait_settled(Duration::from_secs(120)).await?;
-        let (client, zones) = (fixture.ledger_pod(&[]).await?, misses_by_zone(&cache).await?);
+        let client = fixture.ledger_pod(&[]).await?;
+        let zones = misses_by_zone(&cache).await?;
         ensure!(zones.len() > 1, "all copies are in one zone: {zones:?}");
         for zone in zones.keys() {
             // kube-proxy may take a moment to point each address at its replica.
@@ -42,7 +43,8 @@ fn a_zone_aware_client_reads_in_its_own_zone() {
 }
 
 async fn read_in(cache: &Cache, client: &str, zone: &str) -> Result<()> {
-    let (mut expected, address) = (misses_by_zone(cache).await?, format!("{NAME}:6379"));
+    let mut expected = misses_by_zone(cache).await?;
+    let address = format!("{NAME}:6379");
     for source in ["hello", "info"] {
         kubectl(&["-n", NAMESPACE, "exec", client, "--", "/clients/bin/zones", &address, zone, source]).await?;
         *expected.entry(zone.to_owned()).or_default() += READS;

@@ -105,7 +105,8 @@ type Links<E> = Pool<E, Vec<Message>, Option<FilterLease>>;
 impl Link {
     fn open<E: Env>(env: &E, pool: &Links<E>, dropped: Arc<AtomicU64>) -> Self {
         let (queue, queued) = mpsc::channel(QUEUE_MAX);
-        let (waiting, lease) = (QueuedBytes::default(), HeldLease::default());
+        let waiting = QueuedBytes::default();
+        let lease = HeldLease::default();
         env.spawn(drain_queue(pool.clone(), queued, waiting.clone(), dropped, Arc::clone(&lease)));
         Self { queue, waiting, lease }
     }
@@ -142,7 +143,8 @@ async fn drain_queue<E: Env>(
         }
         waiting.release(size);
         let until = pool.env.now().plus(FILTER_LEASE.saturating_sub(FILTER_MARGIN));
-        let (count, encoded) = (batch.len(), wire::encode_into(Vec::with_capacity(size), &batch));
+        let count = batch.len();
+        let encoded = wire::encode_into(Vec::with_capacity(size), &batch);
         drop(batch);
         let call = async { pool.call_encoded(&address, encoded?, CALL_TIMEOUT).await };
         match call.await {

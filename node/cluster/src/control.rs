@@ -244,7 +244,9 @@ impl<E: Env> Control<E> {
         });
         let source = Arc::new(feed::Source { env: env.clone(), listeners });
         while let Some((stream, peer, purpose)) = accepted.recv().await {
-            let (env, inbox, source) = (env.clone(), Arc::clone(&inbox), Arc::clone(&source));
+            let env = env.clone();
+            let inbox = Arc::clone(&inbox);
+            let source = Arc::clone(&source);
             match env.adopt(stream) {
                 Ok(stream) if purpose == Purpose::Events => {
                     env.clone().spawn(async move { serve_connection(&env, stream, peer, source).await });
@@ -270,7 +272,9 @@ impl<E: Env> Control<E> {
                     continue;
                 }
             };
-            let (control, streams, raft) = (Arc::clone(&self), streams.clone(), Arc::clone(&raft));
+            let control = Arc::clone(&self);
+            let streams = streams.clone();
+            let raft = Arc::clone(&raft);
             self.env.spawn(async move {
                 let env = control.env.clone();
                 match accept(&env, &mut stream, &control.identity).await {
@@ -319,7 +323,8 @@ impl<E: Env> Control<E> {
 
     /// Passes each new ring version in [`KnownRing`] to the replica core.
     async fn watch_view(self: Arc<Self>) {
-        let (mut rings, mut work_versions) = (self.view.subscribe(), None);
+        let mut rings = self.view.subscribe();
+        let mut work_versions = None;
         loop {
             let ring = rings.borrow_and_update().clone();
             if let Some(ring) = ring {
@@ -357,7 +362,9 @@ impl<E: Env> Control<E> {
     }
 
     async fn tick(self: Arc<Self>) {
-        let (engine, mut data_before, mut last_check) = (self.driver.engine(), None, busy::LastCheck::default());
+        let engine = self.driver.engine();
+        let mut data_before = None;
+        let mut last_check = busy::LastCheck::default();
         loop {
             let for_ring = || self.consensus.sleep_max().min(self.lead_sleep_max());
             let sleep = self.driver.tick_delay(TICK, || if self.has_vote() { for_ring() } else { Duration::MAX });
@@ -431,7 +438,8 @@ impl<E: Env> Control<E> {
         let Some(ring) = self.view.ring() else { return };
         for (id, member) in &ring.members {
             if let (true, Some(presence)) = (*id != self.identity.member, &member.present) {
-                let (control, address) = (Arc::clone(self), presence.address.clone());
+                let control = Arc::clone(self);
+                let address = presence.address.clone();
                 self.env.spawn(async move {
                     let result = control.peers.call(&address, &Request::Disband, Duration::from_secs(2)).await;
                     if let Err(error) = result {

@@ -132,7 +132,8 @@ impl<'a, T> Export<'a, T> {
     }
 
     fn await_commit(&mut self) -> Result<(), ExportError> {
-        let (engine, gate) = (self.driver.engine(), self.driver.gate());
+        let engine = self.driver.engine();
+        let gate = self.driver.gate();
         let end = engine.between_batches(|| engine.log().end().seq);
         while gate.committed().max(gate.replica_mark()) < end {
             self.wait()?;

@@ -53,7 +53,9 @@ pub(crate) async fn run<E: Env>(env: E, identity: Identity, view: KnownRing, lis
             listeners.announcer().set_peers(&peers.keys().copied().collect());
             for (peer, address) in peers {
                 links.entry(peer).or_insert_with(|| {
-                    let (pool, view, listeners) = (pool.clone(), view.clone(), Arc::clone(&listeners));
+                    let pool = pool.clone();
+                    let view = view.clone();
+                    let listeners = Arc::clone(&listeners);
                     (address.clone(), Link { pool, view, listeners, peer, address: address.clone() }.spawn())
                 });
             }
@@ -198,7 +200,8 @@ pub(crate) struct Source<E> {
 
 impl<E: Env> Handler<Request, Response> for Source<E> {
     async fn handle(&self, from: Peer, request: Request) -> Response {
-        let (from, followers) = (Holder { member: from.member, boot: from.boot }, self.listeners.followers());
+        let from = Holder { member: from.member, boot: from.boot };
+        let followers = self.listeners.followers();
         match request {
             Request::Announce(announcement) => {
                 let is_accepted = followers.update(from, announcement, self.env.now());

@@ -157,7 +157,8 @@ impl Storage {
         held: Option<HeldLog>,
         report: Arc<StorageReport>,
     ) -> io::Result<Self> {
-        let (main, log) = (config.files(&config.directory), config.files(&config.log_directory));
+        let main = config.files(&config.directory);
+        let log = config.files(&config.log_directory);
         let volumes = Volumes { main: Arc::new(main), log: Arc::new(log) };
         // On a small volume, full-size log files could rarely be deleted.
         let capacity_bytes = volumes.log.space().map_or(u64::MAX, |room| room.capacity_bytes).min(config.target_bytes);
@@ -178,7 +179,8 @@ impl Storage {
         driver.on_disk_duty(Box::new(move || woken.upgrade().iter().for_each(|driver| driver.disk_link().wake())));
         let link = Arc::clone(driver.disk_link());
         driver.engine().log().on_append(Box::new(move |_| link.notify_append()));
-        let (thread_host, is_abandoned) = (Arc::clone(&host), config.is_abandoned.load(Ordering::Acquire));
+        let thread_host = Arc::clone(&host);
+        let is_abandoned = config.is_abandoned.load(Ordering::Acquire);
         let kept_report = Arc::clone(&report);
         let thread = thread::Builder::new().name("storage".into()).spawn(move || {
             thread_host.driver.disk_link().attach();
@@ -297,7 +299,8 @@ impl Host for RealHost {
     }
 
     fn primary_history(&self) -> Option<History> {
-        let (driver, identity) = (Arc::clone(&self.driver), self.identity.clone());
+        let driver = Arc::clone(&self.driver);
+        let identity = self.identity.clone();
         let (sender, receiver) = std::sync::mpsc::channel();
         self.runtime.spawn(async move { drop(sender.send(primary_history(&driver, &identity).await)) });
         receiver.recv().ok().flatten()

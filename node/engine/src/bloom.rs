@@ -87,8 +87,10 @@ impl Filter {
     /// Parses a filter. Returns `None` if the string is not a filter of this layout version.
     pub(crate) fn read(string: &[u8]) -> Option<Self> {
         let [error, tightening, expansion, k0, k1] = read_words(string.strip_prefix(&MAGIC)?)?;
-        let (error, tightening) = (f64::from_bits(error), f64::from_bits(tightening));
-        let (mut full_layers, mut last) = (Vec::new(), Layer::read(string, HEADER_BYTES)?);
+        let error = f64::from_bits(error);
+        let tightening = f64::from_bits(tightening);
+        let mut full_layers = Vec::new();
+        let mut last = Layer::read(string, HEADER_BYTES)?;
         while last.end() < string.len() && full_layers.len() + 1 < LAYERS_MAX {
             full_layers.push(last);
             last = Layer::read(string, last.end())?;
@@ -158,7 +160,8 @@ impl Filter {
 
     /// Returns a copy of the filter grown to at least `capacity`, and the limit that stopped it earlier, if any.
     pub(crate) fn grown_to(&self, capacity: u64, bytes_max: usize) -> (Self, Option<GrowthLimit>) {
-        let (mut grown, mut limit) = (self.clone(), None);
+        let mut grown = self.clone();
+        let mut limit = None;
         while limit.is_none() && grown.capacity() < capacity {
             limit = grown.grow(bytes_max).err();
         }

@@ -306,7 +306,8 @@ mod tests {
 
     #[test]
     fn a_damaged_frame_or_another_dictionary_never_gives_wrong_bytes() {
-        let (right, wrong) = (dictionary(TEXT), dictionary(&TEXT.to_ascii_uppercase()));
+        let right = dictionary(TEXT);
+        let wrong = dictionary(&TEXT.to_ascii_uppercase());
         let plain = TEXT.repeat(3);
         let frame = right.compress(&plain, 40).unwrap();
         assert_eq!([decompress(&right, &frame), decompress(&wrong, &frame)], [Ok(plain.clone()), Err(Damaged)]);
@@ -329,7 +330,8 @@ mod tests {
 
     #[test]
     fn owners_share_no_dictionary_and_each_uses_its_latest() {
-        let (cluster, bucket) = (Owner(None), Owner(Some(16)));
+        let cluster = Owner(None);
+        let bucket = Owner(Some(16));
         let mut set = Dictionaries::default();
         for (owner, content, at) in [(bucket, "first one", 9), (cluster, "second one", 7), (bucket, "third one", 8)] {
             let change = DictionaryChange::Add { content: content.as_bytes(), trained_at: UnixMs(at) };

@@ -248,7 +248,8 @@ impl Engine {
     pub fn new(config: EngineConfig) -> Self {
         let EngineConfig { hash_seed, maxmemory_bytes, eviction, log_bytes_max, cluster_mode } = config;
         let seed = Seed(hash_seed);
-        let (refills, shared) = (Refills::new(seed), LaneShared::default());
+        let refills = Refills::new(seed);
+        let shared = LaneShared::default();
         let tokens = || refills.tokens_of_lane(shared.flushed_tags.counter());
         let lanes: Vec<Lane> =
             (0..LANE_COUNT).map(|number| Lane::new(seed, eviction, number, tokens(), &shared)).collect();

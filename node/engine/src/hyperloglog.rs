@@ -77,7 +77,8 @@ impl<'a> View<'a> {
     /// Visits each run of a sparse value with the index of its first register. Fails unless the runs cover exactly all
     /// registers.
     fn visit_runs(self, mut visit: impl FnMut(usize, Run)) -> Result<(), Corrupt> {
-        let (mut rest, mut first) = (self.body(), 0);
+        let mut rest = self.body();
+        let mut first = 0;
         while !rest.is_empty() {
             let run = Run::read(rest).filter(|run| first + run.count <= REGISTERS).ok_or(Corrupt)?;
             visit(first, run);
@@ -192,7 +193,9 @@ impl HyperLogLog {
         if rank > SPARSE_RANK_MAX {
             return Ok(None);
         }
-        let (mut at, mut first, mut before) = (HEADER_BYTES, 0, None);
+        let mut at = HEADER_BYTES;
+        let mut first = 0;
+        let mut before = None;
         let run = loop {
             let run = Run::read(self.bytes.get(at..).or_bug()).ok_or(Corrupt)?;
             if index < first + run.count {
@@ -204,7 +207,8 @@ impl HyperLogLog {
         if run.rank >= rank {
             return Ok(Some(false));
         }
-        let (leading, trailing) = (index - first, first + run.count - 1 - index);
+        let leading = index - first;
+        let trailing = first + run.count - 1 - index;
         let mut runs = Vec::with_capacity(5);
         push_run(run.rank, leading, &mut runs);
         push_run(rank, 1, &mut runs);
@@ -277,8 +281,10 @@ fn push_zeros(count: usize, out: &mut Vec<u8>) {
 /// Raises the dense register `index`, given the group that holds it. Returns whether the register changed.
 fn raise_in_group(group: &mut [u8; GROUP_BYTES], index: usize, rank: u8) -> bool {
     let [a, b, c] = *group;
-    let (word, shift) = (u32::from_le_bytes([a, b, c, 0]), index % GROUP_REGISTERS * REGISTER_BITS);
-    let (mask, rank) = (((1 << REGISTER_BITS) - 1) << shift, u32::from(rank) << shift);
+    let word = u32::from_le_bytes([a, b, c, 0]);
+    let shift = index % GROUP_REGISTERS * REGISTER_BITS;
+    let mask = ((1 << REGISTER_BITS) - 1) << shift;
+    let rank = u32::from(rank) << shift;
     if word & mask >= rank {
         return false;
     }
@@ -338,7 +344,8 @@ mod tests {
         for number in 0..200_000u64 {
             value.add(&number.to_le_bytes()).unwrap();
             if [10, 100, 1000, 10_000, 199_999].contains(&number) {
-                let (estimate, truth) = (estimate(&value) as f64, (number + 1) as f64);
+                let estimate = estimate(&value) as f64;
+                let truth = (number + 1) as f64;
                 assert!((estimate - truth).abs() / truth < 0.02, "{estimate} for {truth}");
             }
         }
@@ -348,7 +355,8 @@ mod tests {
     proptest! {
         #[test]
         fn sparse_and_dense_count_the_same(numbers in prop::collection::vec(0u32..5000, 0..1500)) {
-            let (mut sparse, mut dense) = (HyperLogLog::default(), HyperLogLog::default());
+            let mut sparse = HyperLogLog::default();
+            let mut dense = HyperLogLog::default();
             dense.make_dense().unwrap();
             for number in &numbers {
                 let raised = sparse.add(&number.to_le_bytes()).unwrap();

@@ -347,7 +347,8 @@ struct Chunk {
 
 impl Chunk {
     fn new(engine: &Engine, bytes_max: usize) -> Self {
-        let (writer, seed) = (RecordWriter::default(), engine.seed);
+        let writer = RecordWriter::default();
+        let seed = engine.seed;
         let usage_at = engine.now();
         Self { writer, bytes_max, entries: 0, seed, usage_at, cold: Vec::new(), cold_bytes: 0 }
     }

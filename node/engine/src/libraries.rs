@@ -229,10 +229,12 @@ fn encode_put(library: &Library) -> Vec<u8> {
 }
 
 fn take_library(rest: &mut &[u8]) -> Option<Library> {
-    let (name, code) = (take_text(rest)?, take_bytes(rest)?.into());
+    let name = take_text(rest)?;
+    let code = take_bytes(rest)?.into();
     let mut functions = Vec::new();
     for _ in 0..take_varint(rest)? {
-        let (name, has_description) = (take_text(rest)?, take_u8(rest)? != 0);
+        let name = take_text(rest)?;
+        let has_description = take_u8(rest)? != 0;
         let description = take_bytes(rest)?.to_vec();
         let flags = (0..take_varint(rest)?).map(|_| take_text(rest)).collect::<Option<_>>()?;
         functions.push(Function { name, description: has_description.then_some(description), flags });
@@ -263,7 +265,8 @@ mod tests {
 
     #[test]
     fn libraries_round_trip_through_records() {
-        let (one, other) = (Libraries::default(), Libraries::default());
+        let one = Libraries::default();
+        let other = Libraries::default();
         for library in [library("a", &["f", "long"]), library("b", &[])] {
             one.apply(&encode_put(&library)).unwrap();
         }

@@ -266,7 +266,8 @@ impl ShardLog {
     /// command was able to wait for room in the log, even if it did not need to.
     pub(crate) fn append_long(&self, _: WritePermit, framed: Bytes, has_waited: bool) -> Seq {
         let mut inner = self.lock();
-        let (epoch, seq) = (inner.epoch, inner.end.seq.next());
+        let epoch = inner.epoch;
+        let seq = inner.end.seq.next();
         if inner.is_retaining {
             inner.long_bytes += if has_waited { framed.len() as u64 } else { 0 };
             let run = Batch { entry_epoch: epoch, first: seq, last: seq, filtered: false, bytes: framed };
@@ -383,7 +384,8 @@ mod tests {
     }
 
     fn records(batch: &Batch) -> Vec<Vec<u8>> {
-        let (mut found, mut rest) = (Vec::new(), &batch.bytes[..]);
+        let mut found = Vec::new();
+        let mut rest = &batch.bytes[..];
         while let Some((content, tail)) = record::split_frame(rest) {
             found.push(content.to_vec());
             rest = tail;
@@ -468,7 +470,8 @@ mod tests {
             bytes_max in prop_oneof![Just(10), Just(3000), Just(100_000)],
             written_at_once in 1usize..20,
         ) {
-            let (primary, replica) = (ShardLog::new(1 << 20), ShardLog::new(1 << 20));
+            let primary = ShardLog::new(1 << 20);
+            let replica = ShardLog::new(1 << 20);
             for some in contents.chunks(written_at_once) {
                 for content in some {
                     primary.append(permit(), &framed(content));
@@ -492,8 +495,10 @@ mod tests {
     #[test]
     fn records_that_are_read_one_by_one_cost_little_more_than_their_bytes() {
         let budget = 1 << 20;
-        let (primary, replica) = (ShardLog::new(budget), ShardLog::new(budget));
-        let (content, count) = (framed(&[7; 24]), 100_000);
+        let primary = ShardLog::new(budget);
+        let replica = ShardLog::new(budget);
+        let content = framed(&[7; 24]);
+        let count = 100_000;
         for _ in 0..count {
             let seq = primary.append(permit(), &content);
             let batch = primary.read_after(replica.end().seq, CHUNK_BYTES).unwrap().unwrap();
@@ -585,7 +590,8 @@ mod tests {
             log.append(permit(), &record);
         }
         for seq in [0, 1000, 4999, 5000] {
-            let (lag, lacks) = (log.lag_after(Seq(seq)), (5000 - usize::try_from(seq).unwrap()) * record.len());
+            let lag = log.lag_after(Seq(seq));
+            let lacks = (5000 - usize::try_from(seq).unwrap()) * record.len();
             assert!((lacks..=lacks + CHUNK_BYTES).contains(&lag.lacks_bytes), "{lag:?} after {seq}");
             assert_eq!(lag.taken_bytes + lag.lacks_bytes as u64, 5000 * record.len() as u64);
             assert_eq!(lag.room_bytes + lag.lacks_bytes, 1 << 20);
@@ -600,7 +606,8 @@ mod tests {
         log.append(permit(), &record);
         assert!(log.lag_after(after).lacks_bytes <= record.len() + 2 * MARK_BYTES, "{:?}", log.lag_after(after));
         // A long record does not count against the budget, so it takes no room from other records.
-        let (short, long) = (log.appended_bytes(), framed(&vec![7; 4 << 20]));
+        let short = log.appended_bytes();
+        let long = framed(&vec![7; 4 << 20]);
         log.append_long(permit(), long.clone().into(), true);
         assert!(log.lag_after(after).room_bytes > 900 << 10, "{:?}", log.lag_after(after));
         assert_eq!(log.appended_bytes(), short);

@@ -210,7 +210,8 @@ fn storage<'a>(name: &[u8], key: &'a [u8], flags: &[u8], exptime: &[u8]) -> Opti
         b"prepend" => StoreMode::Prepend,
         _ => StoreMode::Set,
     };
-    let (client_flags, exptime) = (number(flags)?, Some(number(exptime)?));
+    let client_flags = number(flags)?;
+    let exptime = Some(number(exptime)?);
     Some(Operation { mode, client_flags, exptime, ..Operation::new(Verb::Store, key) })
 }
 

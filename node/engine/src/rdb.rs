@@ -112,7 +112,8 @@ pub(crate) fn restore(
     visit: &mut dyn FnMut(Change<'_>),
 ) -> Result<(), BadPayload> {
     let (mut body, version) = checked_body(payload)?;
-    let (len, mut is_empty) = (body.len() as u64, true);
+    let len = body.len() as u64;
+    let mut is_empty = true;
     let mut input = Input::of_payload(&mut body, version, string_bytes_max, bytes_max);
     let kind = payload_kind(&mut input).ok_or(BadPayload::Format)?;
     let read = read::value(kind, &mut input, &mut Buffers::default(), &mut |change| {

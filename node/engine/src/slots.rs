@@ -203,7 +203,8 @@ impl SlotStates {
     /// Copies the states of one word to `own` and `served`. The caller holds `setting`.
     fn index_by_lane(&self, index: usize, word: u64) {
         for slot in (0..SLOTS_PER_WORD).filter_map(|offset| slot_in_word(index, offset)) {
-            let (state, bit) = (word >> word_and_shift(slot).1 & bits::MASK, 1 << keyspace::index_in_lane(slot));
+            let state = word >> word_and_shift(slot).1 & bits::MASK;
+            let bit = 1 << keyspace::index_in_lane(slot);
             for (masks, is_set) in [(&self.own, state & bits::NOT_OWN == 0), (&self.served, state == bits::SERVED)] {
                 if let Some(mask) = masks.get(lane_of(slot)) {
                     let others = mask.load(Ordering::Relaxed) & !bit;
@@ -237,7 +238,8 @@ impl ServedSlots {
         let mut left = 0;
         for (served, word) in self.0.iter_mut().zip(&states.words) {
             let word = word.load(Ordering::Relaxed);
-            let (parked, not_own) = ((word / bits::PARKED) & LOW_BITS, (word / bits::NOT_OWN) & LOW_BITS);
+            let parked = (word / bits::PARKED) & LOW_BITS;
+            let not_own = (word / bits::NOT_OWN) & LOW_BITS;
             left |= *served & not_own & !parked;
             *served = (*served & parked) | (LOW_BITS & !parked & !not_own);
         }
@@ -264,7 +266,8 @@ fn put(words: &mut [u64; WORDS], slot: Slot, state: u64) {
 
 /// Marks a range as served. Works a word at a time, since each new ring sets all slots.
 fn serve(words: &mut [u64; WORDS], range: &SlotRange) {
-    let ((first, from), (last, to)) = (word_and_shift(range.first), word_and_shift(range.last));
+    let (first, from) = word_and_shift(range.first);
+    let (last, to) = word_and_shift(range.last);
     for (index, word) in words.iter_mut().enumerate().take(last + 1).skip(first) {
         let from_first = if index == first { u64::MAX << from } else { u64::MAX };
         let up_to_last = if index == last { u64::MAX >> (u64::BITS as usize - 2 - to) } else { u64::MAX };
@@ -286,7 +289,8 @@ impl LaneSlots {
     /// The slots of these ranges that are in a lane.
     pub(crate) fn of_ranges(lane: usize, ranges: &[SlotRange]) -> Self {
         let of_range = |range: &SlotRange| {
-            let (first, last) = (keyspace::index_in_lane(range.first), keyspace::index_in_lane(range.last));
+            let first = keyspace::index_in_lane(range.first);
+            let last = keyspace::index_in_lane(range.last);
             let spanned = Self(u64::MAX << first & u64::MAX >> (SLOTS_PER_LANE - 1 - last));
             let is_outside = |index: &usize| !slot_at(lane, *index).is_some_and(|slot| range.contains(slot));
             [first, last].into_iter().filter(is_outside).fold(spanned, Self::without)
@@ -436,7 +440,8 @@ mod tests {
             slots in ranges(),
             steps in prop::collection::vec([0..3, 0..3, 0..3], 1..8),
         ) {
-            let (states, mut followed) = (SlotStates::default(), ServedSlots::default());
+            let states = SlotStates::default();
+            let mut followed = ServedSlots::default();
             let mut were_served = [false; SLOT_COUNT as usize];
             for step in steps {
                 let with = |state| slots.iter().zip(step).filter(|(_, it)| *it == state).map(|(range, _)| *range).collect::<Vec<_>>();
@@ -465,7 +470,8 @@ mod tests {
 
     #[test]
     fn a_replica_does_not_answer_by_a_ring_that_is_older_than_its_data() {
-        let (states, slot) = (SlotStates::default(), Slot::of_key(b"a"));
+        let states = SlotStates::default();
+        let slot = Slot::of_key(b"a");
         assert!(states.is_current() && states.of(slot) == SlotState::Served);
         states.require_ring(RingEpoch(7));
         assert!(!states.is_current());

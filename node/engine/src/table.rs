@@ -529,7 +529,8 @@ mod tests {
         assert!(names.is_sorted_by(|a, b| a < b), "sorted, no name twice");
         assert!(names.len() * 4 <= INDEX_SIZE, "the index is to stay sparse");
         for spec in commands() {
-            let (write, read) = (spec.flags.has(Flags::WRITE), spec.flags.has(Flags::READONLY));
+            let write = spec.flags.has(Flags::WRITE);
+            let read = spec.flags.has(Flags::READONLY);
             assert!(!(write && read), "{} cannot be both", spec.name);
             assert!(!spec.flags.has(Flags::DENYOOM) || write, "{}: only writes need memory", spec.name);
             if matches!(spec.handler, Handler::Data(_)) && spec.keys != Keys::None {

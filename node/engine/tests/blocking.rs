@@ -27,7 +27,8 @@ fn attempt(engine: &Engine, line: &str, protocol: Protocol) -> Result<BlockedCal
     let args: Vec<&[u8]> = owned.iter().map(Vec::as_slice).collect();
     let spec = lookup(args[0]).unwrap();
     let mut reply = ReplyBuf::new(protocol);
-    let (mut created, woken) = (None, Arc::new(AtomicUsize::new(0)));
+    let mut created = None;
+    let woken = Arc::new(AtomicUsize::new(0));
     let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
     let attempt = engine.execute_or_wait(spec, &args, &ctx, &mut reply, |args| {
         let woken = Arc::clone(&woken);
@@ -102,7 +103,8 @@ fn a_waiter_that_could_not_be_served_is_served_once_writes_are_permitted() {
 #[test]
 fn the_push_itself_serves_waiters_in_arrival_order() {
     let engine = engine();
-    let (one, two) = (wait(&engine, "BLPOP q 0"), wait(&engine, "BRPOP q 1.5"));
+    let one = wait(&engine, "BLPOP q 0");
+    let two = wait(&engine, "BRPOP q 1.5");
     assert_eq!((one.timeout, two.timeout), (None, Some(Duration::from_millis(1500))));
     assert_eq!(run(&engine, "RPUSH q a"), "1");
     assert_eq!(one.reply().unwrap(), "[\"q\" \"a\"]");
@@ -117,7 +119,8 @@ fn the_push_itself_serves_waiters_in_arrival_order() {
 
 #[test]
 fn each_pop_is_logged_after_the_push_and_copies_agree() {
-    let (primary, copy) = (engine(), engine());
+    let primary = engine();
+    let copy = engine();
     let waiting = wait(&primary, "BLPOP q 0");
     run(&primary, "RPUSH q a b");
     let served = waiting.waiter.take().unwrap();
@@ -147,7 +150,8 @@ fn a_transaction_serves_waiters_only_after_it_ends() {
 #[test]
 fn data_of_another_type_skips_a_waiter_and_serves_the_next() {
     let engine = engine();
-    let (list, set) = (wait(&engine, "BLPOP k 0"), wait(&engine, "BZPOPMIN k 0"));
+    let list = wait(&engine, "BLPOP k 0");
+    let set = wait(&engine, "BZPOPMIN k 0");
     run(&engine, "ZADD k 1.5 m 2 n");
     assert_eq!(list.reply(), None);
     assert_eq!(set.reply().unwrap(), "[\"k\" \"m\" \"1.5\"]");
@@ -196,7 +200,8 @@ fn xread_waits_for_entries_added_after_it_blocked() {
 
 #[test]
 fn one_consumer_of_a_group_gets_a_new_entry_and_the_delivery_is_replicated() {
-    let (primary, copy) = (engine(), engine());
+    let primary = engine();
+    let copy = engine();
     run(&primary, "XGROUP CREATE s g $ MKSTREAM");
     let one = wait(&primary, "XREADGROUP GROUP g one BLOCK 0 STREAMS s >");
     let two = wait(&primary, "XREADGROUP GROUP g two BLOCK 0 STREAMS s >");
@@ -225,7 +230,8 @@ fn a_noack_consumer_is_seen_but_not_active() {
 #[test]
 fn keys_in_other_lanes_are_served_too_with_cluster_mode_off() {
     let engine = Engine::new(EngineConfig { cluster_mode: false, ..EngineConfig::default() });
-    let (moves, pops) = (wait(&engine, "BLMOVE from to LEFT LEFT 0"), wait(&engine, "BRPOP low from high 0"));
+    let moves = wait(&engine, "BLMOVE from to LEFT LEFT 0");
+    let pops = wait(&engine, "BRPOP low from high 0");
     let on_destination = wait(&engine, "BLPOP to 0");
     run(&engine, "RPUSH from 1 2");
     assert_eq!(moves.reply().unwrap(), "\"1\"");
@@ -237,7 +243,8 @@ fn keys_in_other_lanes_are_served_too_with_cluster_mode_off() {
 #[test]
 fn a_withdrawn_waiter_is_not_served() {
     let engine = engine();
-    let (one, two) = (wait(&engine, "BLPOP q r{q} 0"), wait(&engine, "BLPOP q 0"));
+    let one = wait(&engine, "BLPOP q r{q} 0");
+    let two = wait(&engine, "BLPOP q 0");
     assert_eq!(engine.lanes.cancel_wait(&one.waiter), None);
     run(&engine, "RPUSH q x");
     assert_eq!(one.reply(), None);
@@ -323,7 +330,8 @@ fn a_group_with_the_name_of_a_key_does_not_hide_that_key() {
 
 #[test]
 fn a_blocked_consumer_is_replicated() {
-    let (primary, copy) = (engine(), engine());
+    let primary = engine();
+    let copy = engine();
     run(&primary, "XGROUP CREATE s g $ MKSTREAM");
     let waiting = wait(&primary, "XREADGROUP GROUP g c BLOCK 0 STREAMS s >");
     for _ in 0..3 {

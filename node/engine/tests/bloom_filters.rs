@@ -50,7 +50,8 @@ fn no_item_is_missed_and_false_positives_match_the_error_rate() {
         assert_eq!(run(&engine, &format!("BF.RESERVE f {error} {shape}")), "OK");
         assert_eq!(count(&engine, "BF.MADD", 0..ADDED).to_string(), run(&engine, "BF.CARD f"));
         assert_eq!(count(&engine, "BF.MEXISTS", 0..ADDED), ADDED);
-        let (wrong, expected) = (count(&engine, "BF.MEXISTS", ADDED..ADDED + QUERIED) as f64, error * QUERIED as f64);
+        let wrong = count(&engine, "BF.MEXISTS", ADDED..ADDED + QUERIED) as f64;
+        let expected = error * QUERIED as f64;
         let bits = run(&engine, "STRLEN f").parse::<f64>().unwrap() * 8.0 / ADDED as f64;
         println!("{error} {shape}: {:.3}% false positives, {bits:.1} bits an item", 100.0 * wrong / QUERIED as f64);
         // The upper bound is three standard deviations of the sample. A rate far below the target would waste memory.
@@ -60,7 +61,8 @@ fn no_item_is_missed_and_false_positives_match_the_error_rate() {
 
 #[test]
 fn records_are_short_however_large_the_filter_is() {
-    let (primary, replica) = (engine(), engine_seeded(7));
+    let primary = engine();
+    let replica = engine_seeded(7);
     for (line, bytes_max) in [
         ("BF.RESERVE large 0.01 1000000", 110),
         ("BF.ADD large a", 70),
@@ -95,7 +97,8 @@ fn a_filter_that_cannot_grow_any_more_keeps_its_items() {
 
 #[test]
 fn a_damaged_filter_either_works_or_is_refused_unchanged() {
-    let (engine, golden) = (engine(), golden());
+    let engine = engine();
+    let golden = golden();
     engine.limits.set_string_bytes_max(1 << 16);
     let patched = |at: usize, bytes: &[u8]| [&golden[..at], bytes, &golden[at + bytes.len()..]].concat();
     let mut strings = vec![[&golden[..], &[0]].concat(), [&golden[..48], &golden[48..].repeat(100)].concat()];

@@ -27,7 +27,8 @@ const CALL: ScriptCall<'_> = ScriptCall {
 };
 
 fn with_buckets(bytes_max: u64) -> Engine {
-    let (engine, spread) = (engine(), BucketLimits { bytes_max, ..BucketLimits::default() });
+    let engine = engine();
+    let spread = BucketLimits { bytes_max, ..BucketLimits::default() };
     let one_shard = BucketLimits { placement: BucketPlacement::OneShard, ttl_default_ms: Some(60_000), ..spread };
     engine.set_buckets(&[(16, spread), (17, one_shard)].into());
     engine
@@ -88,7 +89,8 @@ fn any_series_of_writes_rolls_back() {
     let mut runner = TestRunner::new_with_rng(config, TestRng::deterministic_rng(RngAlgorithm::ChaCha));
     let scripts = prop::collection::vec(prop::collection::vec(write(), 1..15), 30);
     let checked = runner.run(&(prop::sample::select(vec![SPREAD, ONE_SHARD]), scripts), |(db, scripts)| {
-        let (primary, replica) = (with_buckets(1 << 30), engine());
+        let primary = with_buckets(1 << 30);
+        let replica = engine();
         for (lines, step) in scripts.iter().zip(0..) {
             check_rollback(&primary, &replica, &Ctx { now: UnixMs(NOW.0 + 700 * step), ..ctx(db) }, lines);
         }
@@ -101,7 +103,8 @@ fn any_series_of_writes_rolls_back() {
 
 #[test]
 fn consumer_groups_long_strings_and_emptied_collections_roll_back() {
-    let (primary, replica) = (with_buckets(1 << 30), engine());
+    let primary = with_buckets(1 << 30);
+    let replica = engine();
     let lines = "XADD k0 1 f v, XADD k0 2 f v, XADD k0 3 f v, XADD k0 4 f v, XGROUP CREATE k0 g 0, \
         XREADGROUP GROUP g a STREAMS k0 >, XCLAIM k0 g b 0 2, XACK k0 g 1, XDEL k0 4, XGROUP DELCONSUMER k0 g b, \
         XTRIM k0 MAXLEN 1, XSETID k0 9, XGROUP DESTROY k0 g, SETRANGE k1 2000 abc, APPEND k1 d, SETRANGE k1 2002 xyz, \
@@ -116,7 +119,8 @@ fn consumer_groups_long_strings_and_emptied_collections_roll_back() {
 
 #[test]
 fn observers_are_not_notified_of_rolled_back_changes() {
-    let (engine, notified) = (with_buckets(1 << 30), Arc::new(AtomicUsize::new(0)));
+    let engine = with_buckets(1 << 30);
+    let notified = Arc::new(AtomicUsize::new(0));
     let counter = Arc::clone(&notified);
     engine.notifier.on_changes(move |changes, _| _ = counter.fetch_add(changes.count(), Ordering::Relaxed));
     engine.set_observing(true);
@@ -131,7 +135,8 @@ fn observers_are_not_notified_of_rolled_back_changes() {
 
 #[test]
 fn the_undo_log_copies_no_large_key() {
-    let (engine, value) = (with_buckets(1 << 30), "v".repeat(200));
+    let engine = with_buckets(1 << 30);
+    let value = "v".repeat(200);
     script(&engine, &ctx(ONE_SHARD), |txn| {
         for n in 1..2_000 {
             for start in ["RPUSH list ", "ZADD zset 1 ", "XADD stream * f ", "APPEND string "] {
@@ -148,7 +153,8 @@ fn the_undo_log_copies_no_large_key() {
 
 #[test]
 fn the_undo_log_of_a_trim_is_not_much_larger_than_the_stream() {
-    let (engine, add) = (with_buckets(1 << 30), format!("XADD k0 * {} 1", "n".repeat(3_000)));
+    let engine = with_buckets(1 << 30);
+    let add = format!("XADD k0 * {} 1", "n".repeat(3_000));
     script(&engine, &ctx(ONE_SHARD), |txn| (0..2_000).for_each(|_| _ = call(txn, &add)));
     let before = (digests(&engine, ONE_SHARD), engine.bucket_use(17).bytes);
     script(&engine, &ctx(ONE_SHARD), |txn| {
@@ -177,7 +183,8 @@ fn a_script_of_a_bucket_on_one_shard_holds_one_lane() {
 
 #[test]
 fn scripts_evict_in_their_bucket_and_cannot_outgrow_it() {
-    let (engine, value) = (with_buckets(100_000), "v".repeat(10_000));
+    let engine = with_buckets(100_000);
+    let value = "v".repeat(10_000);
     for n in 0..50 {
         script(&engine, &ctx(ONE_SHARD), |txn| {
             assert_eq!(call(txn, &format!("SET {n} {value}")), CallOutcome::Replied)
@@ -191,7 +198,8 @@ fn scripts_evict_in_their_bucket_and_cannot_outgrow_it() {
 
 #[test]
 fn above_a_lowered_quota_a_script_may_shrink_a_rejecting_bucket_but_not_grow_it() {
-    let (engine, value) = (with_buckets(1 << 20), "v".repeat(1_000));
+    let engine = with_buckets(1 << 20);
+    let value = "v".repeat(1_000);
     script(&engine, &ctx(SPREAD), |txn| (0..100).for_each(|n| _ = call(txn, &format!("SET {n} {value}"))));
     engine.set_buckets(&[(16, BucketLimits { bytes_max: 10_000, rejects_when_full: true, ..<_>::default() })].into());
     // A lowered quota takes effect only in the background eviction cycle.
@@ -206,7 +214,9 @@ fn above_a_lowered_quota_a_script_may_shrink_a_rejecting_bucket_but_not_grow_it(
 
 #[test]
 fn each_bucket_has_its_own_bounded_replicated_script_cache() {
-    let (primary, by_log, by_scan) = (engine(), engine(), engine());
+    let primary = engine();
+    let by_log = engine();
+    let by_scan = engine();
     let [shop, blog] = [b"shop", b"blog"].map(|name| Some(BucketId::of(name)));
     let loaded = vec![b' '; 1_500_000];
     primary.change_script_cache(shop, CacheChange::Insert { body: &loaded, is_pinned: true }, &ctx(SPREAD));
@@ -254,7 +264,9 @@ fn a_transaction_with_a_script_evicts_before_its_first_command_and_not_later() {
     let queued = [&[&b"dbsize"[..]][..], &[b"eval", b"body", b"0"], &[b"dbsize"]];
     let queued = queued.map(|args| TxnCommand { spec: lookup(args[0]).unwrap(), args });
     for db in [Database::ZERO, SPREAD] {
-        let (engine, value, mut reply) = (with_buckets(1 << 20), "v".repeat(1_000), ReplyBuf::default());
+        let engine = with_buckets(1 << 20);
+        let value = "v".repeat(1_000);
+        let mut reply = ReplyBuf::default();
         script(&engine, &ctx(db), |txn| (0..100).for_each(|n| _ = call(txn, &format!("SET {n} {value}"))));
         engine.set_maxmemory(if db == SPREAD { 0 } else { 90_000 }, Eviction::AllKeysLru);
         engine.set_buckets(&[(16, BucketLimits { bytes_max: 90_000, ..<_>::default() })].into());

@@ -40,7 +40,9 @@ fn each_database_answers_as_if_it_were_alone_and_reaches_replicas() {
     let config = Config { cases: 25 / crate::SEARCH_DIVISOR, failure_persistence: None, ..Config::default() };
     let mut runner = TestRunner::new_with_rng(config, TestRng::deterministic_rng(RngAlgorithm::ChaCha));
     let checked = runner.run(&prop::collection::vec((0..3usize, line), 0..120), |steps| {
-        let (shared, alone, mut now) = (with_buckets(LARGE_QUOTA), engines_seeded([2, 3, 4]), NOW);
+        let shared = with_buckets(LARGE_QUOTA);
+        let alone = engines_seeded([2, 3, 4]);
+        let mut now = NOW;
         for (number, line) in &steps {
             if line == "expire" {
                 now.0 += 2_000;
@@ -54,7 +56,8 @@ fn each_database_answers_as_if_it_were_alone_and_reaches_replicas() {
                 "{line}"
             );
         }
-        let (by_log, by_scan) = (engine_seeded(5), engine_seeded(6));
+        let by_log = engine_seeded(5);
+        let by_scan = engine_seeded(6);
         replicate(&shared, &by_log);
         full_sync_into(&shared, &by_scan);
         for engine in [&by_log, &by_scan, &shared] {
@@ -71,7 +74,8 @@ fn each_database_answers_as_if_it_were_alone_and_reaches_replicas() {
 
 #[test]
 fn scans_and_counts_exclude_other_buckets() {
-    let (crowded, alone) = (with_buckets(LARGE_QUOTA), with_buckets(LARGE_QUOTA));
+    let crowded = with_buckets(LARGE_QUOTA);
+    let alone = with_buckets(LARGE_QUOTA);
     [0, BLOG].into_iter().for_each(|db| fill(&crowded, db, 0..500));
     for line in [
         "SET k1 v",
@@ -207,7 +211,8 @@ fn stale_data_of_migrated_slots_causes_no_eviction_of_live_keys() {
     let engine = with_buckets(LARGE_QUOTA);
     fill(&engine, SHOP, 0..1_000);
     let set_quota = |bytes_max| engine.set_buckets(&[(SHOP, BucketLimits { bytes_max, ..LARGE_QUOTA })].into());
-    let (bytes, migrated) = (engine.bucket_use(SHOP).bytes, [SlotRange::new(4_000, 16_383).unwrap()]);
+    let bytes = engine.bucket_use(SHOP).bytes;
+    let migrated = [SlotRange::new(4_000, 16_383).unwrap()];
     let remaining = SlotRange::difference(&ALL_SLOTS, &migrated);
     let write = || {
         engine.evict_in_buckets(NOW, 1_000, &always);
@@ -249,7 +254,8 @@ fn a_bucket_with_many_tokens_evicts_only_its_own() {
 
 #[test]
 fn tokens_and_cas_values_do_not_reveal_activity_in_other_buckets() {
-    let (crowded, alone) = (with_buckets(LARGE_QUOTA), with_buckets(LARGE_QUOTA));
+    let crowded = with_buckets(LARGE_QUOTA);
+    let alone = with_buckets(LARGE_QUOTA);
     for _ in 0..3 {
         fill(&crowded, BLOG, 0..5);
         let [with, without] = [&crowded, &alone].map(|engine| run_in(engine, SHOP, "MC.SET k1 \"ms k1 1 c\" v", NOW));
@@ -282,7 +288,8 @@ fn keys_get_the_default_ttl_and_never_exceed_the_maximum() {
 
 #[test]
 fn a_deleted_bucket_rejects_writes_and_is_emptied_by_one_record() {
-    let (engine, replica) = (with_buckets(LARGE_QUOTA), engine_seeded(2));
+    let engine = with_buckets(LARGE_QUOTA);
+    let replica = engine_seeded(2);
     [SHOP, BLOG].into_iter().for_each(|db| fill(&engine, db, 0..500));
     engine.set_buckets(&[(BLOG, LARGE_QUOTA)].into());
     assert_eq!(run_in(&engine, SHOP, "SET k v", NOW), "(error) ERR the bucket was deleted");

@@ -67,7 +67,8 @@ fn a_thinned_collection_counts_about_as_much_as_a_new_one() {
         kept.iter().for_each(|number| apply(&new, add, *number));
         thinned.check_invariants().unwrap();
         // An element may be left with a block of its own, and a pending entry also with chunks of IDs.
-        let (bytes, bytes_max) = (thinned.used_bytes(), new.used_bytes() + (128 * add.len() * kept.len()) as u64);
+        let bytes = thinned.used_bytes();
+        let bytes_max = new.used_bytes() + (128 * add.len() * kept.len()) as u64;
         assert!(bytes <= bytes_max, "{:.30}: {bytes} of {bytes_max}", add[0]);
     }
 }

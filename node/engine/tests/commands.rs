@@ -10,7 +10,9 @@ use ringmaster_ring::Database;
 
 /// If `is_cold`, all eligible values are moved to a disk tier before each command.
 fn run_transcript(name: &str, script: &str, is_cold: bool) {
-    let (engine, mut now, mut failures) = (engine(), NOW, Vec::new());
+    let engine = engine();
+    let mut now = NOW;
+    let mut failures = Vec::new();
     let mut lines = script.lines().enumerate().filter(|(_, line)| !line.trim().is_empty() && !line.starts_with('#'));
     while let Some((number, line)) = lines.next() {
         if let Some(ms) = line.strip_prefix("@ ") {
@@ -68,7 +70,8 @@ transcripts! {
 
 #[test]
 fn a_no_touch_client_resets_idle_time_only_with_touch() {
-    let (engine, later) = (engine(), UnixMs(NOW.0 + 10_000));
+    let engine = engine();
+    let later = UnixMs(NOW.0 + 10_000);
     assert_eq!(crate::common::run(&engine, "SET k v"), "OK");
     let ctx = Ctx { now: later, db: Database::ZERO, touches: false, permit: &|_| true, fetches: None };
     for (args, idle_s) in [(&[&b"get"[..], b"k"][..], "10"), (&[b"strlen", b"k"], "10"), (&[b"touch", b"k"], "0")] {

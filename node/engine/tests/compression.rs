@@ -80,14 +80,16 @@ impl Primary {
 
 fn assert_documents(engine: &Engine, db: u8, kind: u64, numbers: Range<usize>) {
     for number in numbers {
-        let (document, reply) = (document(kind, number), run_in(engine, db, &format!("GET k{number}"), NOW));
+        let document = document(kind, number);
+        let reply = run_in(engine, db, &format!("GET k{number}"), NOW);
         assert_eq!(reply, show(format!("${}\r\n{document}\r\n", document.len()).as_bytes()));
     }
 }
 
 /// The whole log, as a piece of a backup.
 fn backup(engine: &Engine, buckets: BTreeMap<u8, u8>) -> Vec<u8> {
-    let (mut builder, mut read) = (PieceBuilder::new(vec![SlotRange::ALL], buckets), Seq(0));
+    let mut builder = PieceBuilder::new(vec![SlotRange::ALL], buckets);
+    let mut read = Seq(0);
     while let Some(batch) = engine.log().read_after(read, usize::MAX).unwrap() {
         builder.add_records(&batch).unwrap();
         read = batch.last;
@@ -99,7 +101,8 @@ fn backup(engine: &Engine, buckets: BTreeMap<u8, u8>) -> Vec<u8> {
 fn documents_take_less_than_half_the_memory_at_every_copy_as_estimated() {
     let mut primary = Primary::new();
     primary.fill(0, 1, 0..6_000);
-    let (plain, estimate) = (primary.engine.used_bytes(), primary.engine.estimate_compression(None));
+    let plain = primary.engine.used_bytes();
+    let estimate = primary.engine.estimate_compression(None);
     primary.settle(0);
     let stored = primary.engine.used_bytes();
     assert!(2 * (stored - primary.usage(0).dictionary_bytes) < plain, "{stored} of {plain}");
@@ -110,7 +113,8 @@ fn documents_take_less_than_half_the_memory_at_every_copy_as_estimated() {
     primary.fill(0, 1, 6_000..6_100);
     let plain_bytes = (0..6_100).map(|number| document(1, number).len() as u64).sum();
     assert_eq!((primary.usage(0).values, primary.usage(0).plain_bytes), (6_100, plain_bytes));
-    let (replica, spare) = (engine_seeded(2), engine_seeded(3));
+    let replica = engine_seeded(2);
+    let spare = engine_seeded(3);
     replicate(&primary.engine, &replica);
     full_sync_into(&primary.engine, &spare);
     for copy in [&replica, &spare] {
@@ -180,7 +184,8 @@ fn an_old_dictionary_is_replaced_even_if_most_strings_no_longer_shrink() {
     // The zeros make these worth a try.
     primary.fill_with_noise(5_000, 60);
     primary.settle(60_000);
-    let (end, before) = (primary.engine.log().end(), primary.usage(0));
+    let end = primary.engine.log().end();
+    let before = primary.usage(0);
     primary.settle(DAY_MS);
     assert!(primary.engine.log().end().seq.0 > end.seq.0 + 1_000);
     assert_eq!((before.values, primary.usage(0).values, primary.usage(0).dictionaries), (2_000, 2_000, 1));
@@ -198,7 +203,8 @@ fn a_dictionary_is_replaced_when_the_data_changes_or_after_a_day_and_clients_not
     primary.settle(60_000);
     assert!(primary.usage(0).stored_bytes < before.stored_bytes / 2 && primary.usage(0).dictionaries == 1);
 
-    let (end, later) = (primary.engine.log().end(), UnixMs(NOW.0 + 2 * DAY_MS));
+    let end = primary.engine.log().end();
+    let later = UnixMs(NOW.0 + 2 * DAY_MS);
     primary.fill(0, 2, 0..1_000);
     run(&primary.engine, "DEL k1999");
     let watch = primary.engine.watch(Database::ZERO, b"k7", NOW).unwrap();
@@ -277,7 +283,8 @@ fn a_bucket_has_its_own_dictionary_which_follows_it_into_a_restore_and_not_to_it
     primary.settle(0);
     assert_eq!((primary.usage(SHOP).values, primary.usage(SHOP).dictionaries), (2_000, 1));
 
-    let (restored, without) = (engine_seeded(2), engine_seeded(3));
+    let restored = engine_seeded(2);
+    let without = engine_seeded(3);
     restored.restore(&backup(&primary.engine, [(SHOP, 20)].into()), &always).unwrap();
     without.restore(&backup(&primary.engine, BTreeMap::new()), &always).unwrap();
     assert_documents(&restored, 20, 1, 0..2_000);
@@ -292,7 +299,8 @@ fn a_bucket_has_its_own_dictionary_which_follows_it_into_a_restore_and_not_to_it
 
 #[test]
 fn a_plain_backup_is_compressed_as_it_is_restored() {
-    let (plain, primary) = (Primary::new(), Primary::filled());
+    let plain = Primary::new();
+    let primary = Primary::filled();
     plain.fill(0, 1, 2_000..3_000);
     primary.engine.restore(&backup(&plain.engine, BTreeMap::new()), &always).unwrap();
     assert_eq!(primary.usage(0).values, 3_000);
@@ -307,7 +315,8 @@ fn a_damaged_dictionary_or_value_gets_an_error() {
     primary.fill(0, 1, 0..1);
     let mut builder = PieceBuilder::new(vec![SlotRange::ALL], BTreeMap::new());
     builder.add_records(&primary.engine.log().read_after(end, usize::MAX).unwrap().unwrap()).unwrap();
-    let (mut write, copy) = (builder.take_piece().to_vec(), engine_seeded(2));
+    let mut write = builder.take_piece().to_vec();
+    let copy = engine_seeded(2);
 
     let mut damaged = chunk.clone();
     damaged[1_000] ^= 1;
@@ -335,7 +344,8 @@ fn the_compressed_records_of_level_14_can_be_read() {
         run(&source, &format!("SET k2 '{}' PXAT 4000000000000 TAGS 1 t", document(1, 2)));
         std::fs::write(path, source.log().read_after(Seq(0), usize::MAX).unwrap().unwrap().bytes).unwrap();
     }
-    let (copy, bytes) = (engine(), std::fs::read(path).unwrap());
+    let copy = engine();
+    let bytes = std::fs::read(path).unwrap();
     let records = |last| Batch {
         first: Seq(1),
         last: Seq(last),
@@ -363,7 +373,8 @@ proptest! {
             1 => Just(String::new()),
         ], 0..200),
     ) {
-        let (plain, compressed) = (engine(), engine());
+        let plain = engine();
+        let compressed = engine();
         for (number, line) in (0..).zip([String::new()].iter().chain(&lines)) {
             let now = UnixMs(NOW.0 + number);
             if line.is_empty() {

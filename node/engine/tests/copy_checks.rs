@@ -95,7 +95,9 @@ proptest! {
         events in prop::collection::vec((command(), 0_u8..20), 0..80),
         bytes_max in 1_usize..2_000,
     ) {
-        let (pair, mut events, mut now) = (Pair::new(db, &lines), events.iter(), NOW);
+        let pair = Pair::new(db, &lines);
+        let mut events = events.iter();
+        let mut now = NOW;
         let mut disturb = |_| {
             for (line, event) in events.by_ref().take(3) {
                 run_in(&pair.primary, db, line, now);
@@ -180,7 +182,8 @@ fn an_extra_key_is_found_beside_flushed_keys_that_only_one_copy_has_freed() {
 
 #[test]
 fn a_pass_over_large_growing_keys_ends_in_bounded_steps() {
-    let (pair, mut elements) = (Pair::new(BUCKET, &every_type(1_000)), 1_000);
+    let pair = Pair::new(BUCKET, &every_type(1_000));
+    let mut elements = 1_000;
     assert!(!pair.differs(4_096, |bytes| {
         assert!(bytes <= 3 * 4_096, "{bytes}");
         assert!(elements < 10_000, "the pass does not end");
@@ -232,7 +235,8 @@ fn the_probes_of_level_14_still_compare_equal() {
 
 #[test]
 fn a_damaged_probe_neither_panics_nor_changes_the_replica() {
-    let (Pair { primary, replica }, probe) = (golden_pair(), include_bytes!("golden/probes-14.bin"));
+    let Pair { primary, replica } = golden_pair();
+    let probe = include_bytes!("golden/probes-14.bin");
     let largest_number = [&[0xff; 9][..], &[1]].concat();
     for at in 0..probe.len() {
         replica.compare(replica.log().end().seq, &probe[..at]);

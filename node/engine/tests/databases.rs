@@ -38,7 +38,8 @@ fn fill(engine: &Engine, db: Database, keys: usize) {
 }
 
 fn restore(source: &Engine, slots: Vec<SlotRange>, buckets: &[(u8, u8)], target: &Engine) {
-    let (mut builder, mut seq) = (PieceBuilder::new(slots, buckets.iter().copied().collect()), Seq(0));
+    let mut builder = PieceBuilder::new(slots, buckets.iter().copied().collect());
+    let mut seq = Seq(0);
     while let Some(batch) = source.log().read_after(seq, 1_000).unwrap() {
         builder.add_records(&batch).unwrap();
         seq = batch.last;
@@ -48,10 +49,13 @@ fn restore(source: &Engine, slots: Vec<SlotRange>, buckets: &[(u8, u8)], target:
 
 /// Migrates all slots, and calls `meanwhile` after each chunk with data. Returns the length of the longest chunk.
 fn migrate(source: &Engine, target: &Engine, mut meanwhile: impl FnMut()) -> usize {
-    let ([slots], ring) = (ALL_SLOTS, RingEpoch(1));
+    let [slots] = ALL_SLOTS;
+    let ring = RingEpoch(1);
     let import =
         Import { slots, started_in: ring, from: ShardId(0), position: source.log().end(), slots_done: 0, ring };
-    let (mut cursor, mut sent, mut longest) = (Cursor::start(), import.position.seq, 0);
+    let mut cursor = Cursor::start();
+    let mut sent = import.position.seq;
+    let mut longest = 0;
     target.begin_import(&import, &always).unwrap();
     while !cursor.is_end() {
         let mut chunk = Vec::new();
@@ -84,7 +88,8 @@ proptest! {
 
     #[test]
     fn each_bucket_replies_like_a_separate_server(steps in prop::collection::vec((2..6_usize, line()), 0..150)) {
-        let (shared, servers) = (shard(), [engine(), engine()]);
+        let shared = shard();
+        let servers = [engine(), engine()];
         for (at, line) in &steps {
             let expected = run_in(&servers[at / 2 - 1], USED[*at].number(), line, NOW);
             prop_assert_eq!(run_on(&shared, USED[*at], line), expected, "{}", line);
@@ -98,7 +103,8 @@ proptest! {
     fn all_databases_survive_replication_a_full_sync_a_migration_and_a_restore(
         steps in prop::collection::vec((0..6_usize, line()), 50..150),
     ) {
-        let (source, copies) = (shard(), engines_seeded([2, 3, 4, 5]));
+        let source = shard();
+        let copies = engines_seeded([2, 3, 4, 5]);
         let mut steps = steps.iter().map(|(at, line)| run_on(&source, USED[*at], line));
         steps.by_ref().take(50).for_each(drop);
         migrate(&source, &copies[0], || steps.by_ref().take(3).for_each(drop));
@@ -115,10 +121,12 @@ proptest! {
 
 #[test]
 fn a_bucket_on_one_shard_scans_sorts_and_migrates_in_one_slot() {
-    let (engine, target) = (shard(), engine());
+    let target = engine();
+    let engine = shard();
     fill(&engine, JOBS, 1_000);
     assert_eq!(engine.count_keys_in_slot(JOBS, JOBS.slot().unwrap()), Ok(1_000));
-    let (mut cursor, mut found) = ("0".to_owned(), 0);
+    let mut cursor = "0".to_owned();
+    let mut found = 0;
     while found == 0 || cursor != "0" {
         let reply = run_on(&engine, JOBS, &format!("SCAN {cursor} COUNT 300"));
         assert!((1..400).contains(&reply.matches('k').count()), "{reply}");
@@ -134,7 +142,10 @@ fn a_bucket_on_one_shard_scans_sorts_and_migrates_in_one_slot() {
 
 #[test]
 fn a_restored_bucket_moves_to_the_slot_of_its_new_number_and_no_other_snapshot_flushes_it() {
-    let (source, other, target, renumbered) = (shard(), shard(), shard(), JOBS.with_bucket(18).with_number(1));
+    let source = shard();
+    let other = shard();
+    let target = shard();
+    let renumbered = JOBS.with_bucket(18).with_number(1);
     run_on(&source, JOBS.with_number(1), "SET flushed 1");
     run_on(&source, Database::ZERO, "FLUSHALL");
     run_on(&source, JOBS.with_number(1), "SET kept 1");
@@ -177,7 +188,8 @@ fn a_bucket_that_rejects_writes_loses_no_key() {
 
 #[test]
 fn large_writes_and_transactions_do_not_overfill_a_rejecting_bucket() {
-    let (engine, value) = (shard(), "v".repeat(60_000));
+    let engine = shard();
+    let value = "v".repeat(60_000);
     set_limits(&engine, BucketLimits { rejects_when_full: true, ..quota(100_000) });
     // A lowered quota takes effect only in the background eviction cycle.
     engine.evict_in_buckets(NOW, 0, &always);
@@ -227,7 +239,8 @@ fn counting_all_databases_at_once_agrees_with_dbsize() {
 
 #[test]
 fn a_full_member_accepts_writes_right_after_a_flush_beside_another_database() {
-    let (maxmemory_bytes, eviction) = (1 << 20, Eviction::NoEviction);
+    let maxmemory_bytes = 1 << 20;
+    let eviction = Eviction::NoEviction;
     let engine = Engine::new(EngineConfig { maxmemory_bytes, eviction, ..EngineConfig::default() });
     assert_eq!(run_in(&engine, 1, "SET {a}kept v", NOW), "OK");
     let value = "v".repeat(1_000);

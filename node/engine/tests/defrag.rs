@@ -31,7 +31,8 @@ proptest! {
     fn commands_between_the_steps_of_a_pass_give_the_same_replies_and_data(
         lines in prop::collection::vec(command(), 1..60),
     ) {
-        let (plain, moved) = (engine(), engine());
+        let plain = engine();
+        let moved = engine();
         let mut pass = pass_over_everything();
         for line in &lines {
             prop_assert_eq!(run(&moved, line), run(&plain, line), "{}", line);

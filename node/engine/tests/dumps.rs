@@ -20,7 +20,8 @@ proptest! {
 
     #[test]
     fn a_value_survives_dump_and_restore(writes in prop::collection::vec(command(), 0..120)) {
-        let (from, to) = (engine(), engine_seeded(99));
+        let from = engine();
+        let to = engine_seeded(99);
         for line in &writes {
             // Dumps use Valkey's format, which cannot store tags.
             let line = line.split(" TAGS ").next().unwrap();

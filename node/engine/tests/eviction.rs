@@ -61,8 +61,8 @@ fn new_keys_with_one_hash_tag_displace_the_old_keys_of_all_slots() {
         cache.set_all("unread:", 10_000, "");
         cache.set_all("{app}:", 1_000, "");
         // After their first second, LFU ranks all unread keys equally, so it evicts some of the new ones too.
-        let (kept, kept_min) =
-            (cache.count_present("{app}:", 1_000), if eviction == Eviction::AllKeysLfu { 870 } else { 1_000 });
+        let kept = cache.count_present("{app}:", 1_000);
+        let kept_min = if eviction == Eviction::AllKeysLfu { 870 } else { 1_000 };
         assert!(kept >= kept_min, "{kept} with {eviction} in {bucket:?}");
     }
 }
@@ -96,7 +96,8 @@ fn new_keys_of_all_slots_and_databases_displace_old_keys_with_one_hash_tag() {
 fn lru_misses_as_rarely_as_exact_lru_whatever_the_tags() {
     const REQUESTS: u64 = 30_000;
     for tagged_tenths in [0, 5, 10] {
-        let (mut cache, mut misses) = (Cache::new(Eviction::AllKeysLru, 500_000, None), 0);
+        let mut cache = Cache::new(Eviction::AllKeysLru, 500_000, None);
+        let mut misses = 0;
         for key in skewed_keys(30_000, REQUESTS) {
             let name = format!("{}{key:05}", if key % 10 < tagged_tenths { "{k}" } else { "key" });
             if cache.run(&format!("TOUCH {name}")) == "0" {
@@ -104,7 +105,9 @@ fn lru_misses_as_rarely_as_exact_lru_whatever_the_tags() {
                 cache.set(&name, 200, "");
             }
         }
-        let (mut exact, mut exact_misses, capacity) = (VecDeque::new(), 0, cache.engine.lanes.key_count() as usize);
+        let mut exact = VecDeque::new();
+        let mut exact_misses = 0;
+        let capacity = cache.engine.lanes.key_count() as usize;
         for key in skewed_keys(30_000, REQUESTS) {
             let found = exact.iter().position(|cached| *cached == key).and_then(|at| exact.remove(at));
             exact_misses += u64::from(found.is_none());

@@ -9,7 +9,8 @@ fn later(ms: u64) -> UnixMs {
 
 #[test]
 fn expired_fields_are_hidden_at_once_and_deleted_by_a_record() {
-    let (primary, copy) = (engine(), engine());
+    let primary = engine();
+    let copy = engine();
     run(&primary, "HSETEX h PX 100 FIELDS 2 a 1 b 2");
     run(&primary, "HSET h c 3");
     run(&primary, "HSETEX gone PX 100 FIELDS 1 a 1");
@@ -34,7 +35,8 @@ fn expiry_cycles_respect_their_budget_and_remove_every_field() {
         run(&engine, &format!("HSETEX {{one}}{key} PX 100 FIELDS 500 {}", fields.join(" ")));
     }
     run(&engine, "HSET {one}0 stays v");
-    let (mut removed, mut cycles) = (0, 0);
+    let mut removed = 0;
+    let mut cycles = 0;
     while removed < 1_500 {
         let in_cycle = engine.expire_cycle(later(100), 70, &always);
         assert!(in_cycle <= 70, "{in_cycle} of a budget of 70");
@@ -69,12 +71,14 @@ fn only_hashes_with_expiring_fields_use_extra_memory() {
 
 #[test]
 fn field_expiries_survive_copy_rename_and_full_sync() {
-    let (engine, synced) = (engine(), engine());
+    let synced = engine();
+    let engine = engine();
     run(&engine, "HSET h a 1 b 2");
     run(&engine, "HPEXPIRE h 5000 FIELDS 1 a");
     run(&engine, "COPY h {h}copied");
     run(&engine, "RENAME {h}copied {h}renamed");
-    let (mut cursor, mut chunk) = (Cursor::start(), Vec::new());
+    let mut cursor = Cursor::start();
+    let mut chunk = Vec::new();
     while !cursor.is_end() {
         chunk.clear();
         cursor = engine.scan_chunk(&cursor, engine.log().end().seq, 10, &mut chunk).unwrap().next;

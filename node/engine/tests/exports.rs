@@ -73,7 +73,8 @@ fn export_slots(
 }
 
 fn load(mut file: &[u8]) -> Engine {
-    let (loaded, mut pieces) = (engine_seeded(7), Pieces::new([(ShardId(0), &ALL_SLOTS[..])]));
+    let loaded = engine_seeded(7);
+    let mut pieces = Pieces::new([(ShardId(0), &ALL_SLOTS[..])]);
     let restore = |piece: &[u8]| assert!(loaded.restore(piece, &always).unwrap().is_some());
     let mut reader = RdbReader::new(&mut file).unwrap();
     while reader.next_key().unwrap().is_some() {
@@ -185,7 +186,8 @@ fn a_large_key_may_be_replaced_while_it_is_read() {
 #[test]
 fn without_room_for_a_copy_a_large_collection_must_not_change() {
     for (add, change) in &TYPES[1..] {
-        let (engine, mut steps) = (filled(add), 0..);
+        let engine = filled(add);
+        let mut steps = 0..;
         let (loaded, _) = export(&engine, 1_000, || write(&engine, "INCR other", 0)).unwrap();
         assert_eq!(loaded.lanes.slot_digest(slot()), engine.lanes.slot_digest(slot()), "{add}");
         let error = export(&engine, 1_000, || write(&engine, change, steps.next().unwrap())).unwrap_err();
@@ -204,7 +206,8 @@ fn an_export_fails_instead_of_exceeding_its_memory_or_stalling_a_large_flush() {
 
 #[test]
 fn keys_are_exported_once_while_their_table_grows() {
-    let (engine, mut numbers) = (filled("SET {k}old# @"), 0..);
+    let engine = filled("SET {k}old# @");
+    let mut numbers = 0..;
     let before = engine.lanes.slot_digest(slot());
     let grow = || numbers.by_ref().take(200).for_each(|number| write(&engine, "SET {k}new# v", number));
     assert_eq!(export(&engine, usize::MAX, grow).unwrap().0.lanes.slot_digest(slot()), before);

@@ -39,7 +39,9 @@ fn requests(name: &str, words_min: usize, words_max: usize) -> Vec<String> {
 
 #[test]
 fn no_number_in_a_write_crashes_the_primary_or_a_replica() {
-    let (primary, replica, mut accepted) = (engine(), engine_seeded(2), 0);
+    let primary = engine();
+    let replica = engine_seeded(2);
+    let mut accepted = 0;
     primary.limits.set_string_bytes_max(1 << 20);
     let writes = commands().filter(|spec| spec.flags.has(Flags::WRITE) && spec.keys != Keys::None);
     for spec in writes.filter(|spec| matches!(spec.handler, Handler::Data(_))) {

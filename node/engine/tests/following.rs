@@ -42,7 +42,9 @@ fn draw<S: Strategy>(runner: &mut TestRunner, strategy: S) -> S::Value {
 
 /// Creates a replica by a full sync. `meanwhile` can write between the chunks.
 fn full_sync(primary: &Engine, mut meanwhile: impl FnMut()) -> Engine {
-    let (copy, mut cursor, mut sent) = (engine(), Cursor::start(), primary.log().end());
+    let copy = engine();
+    let mut cursor = Cursor::start();
+    let mut sent = primary.log().end();
     copy.log().reset(sent);
     while !cursor.is_end() {
         meanwhile();
@@ -61,7 +63,9 @@ fn full_sync(primary: &Engine, mut meanwhile: impl FnMut()) -> Engine {
 
 #[test]
 fn repeated_late_and_lost_pieces_apply_once_through_full_syncs_and_failovers() {
-    let (runner, source, mut pieces) = (&mut TestRunner::deterministic(), engine(), vec![piece(0, &[])]);
+    let runner = &mut TestRunner::deterministic();
+    let source = engine();
+    let mut pieces = vec![piece(0, &[])];
     // Redis and Valkey rewrite these commands before they replicate them.
     let is_rewritten =
         |line: &str| ["PX ", "PEXPIRE", "SPOP", "XREADGROUP", "XAUTOCLAIM"].iter().any(|word| line.contains(word));
@@ -75,7 +79,8 @@ fn repeated_late_and_lost_pieces_apply_once_through_full_syncs_and_failovers() {
     let mut primary = engine();
     follow(&primary, &pieces[0]).unwrap();
     let send_next = |primary: &Engine, runner: &mut TestRunner| {
-        let (next, stray) = ((positions(primary)[0].offset as usize + 1).min(199), draw(runner, 1..200_usize));
+        let next = (positions(primary)[0].offset as usize + 1).min(199);
+        let stray = draw(runner, 1..200_usize);
         assert_eq!(follow(primary, &pieces[next]).unwrap(), follow(primary, &pieces[next]).unwrap());
         if !(next..=next + 1).contains(&stray) {
             assert_eq!(follow(primary, &pieces[stray]), Err(FollowError::PositionMismatch));
@@ -113,7 +118,9 @@ fn nothing_expires_or_is_evicted_and_streams_keep_their_times() {
 #[test]
 fn after_a_failed_command_every_copy_rejects_that_piece_and_the_next() {
     for failing in ["LPUSH n x", "NOSUCH n", "SET n"] {
-        let (primary, replica, broken) = (engine(), engine(), piece(1, &["INCR n", failing, "INCR n"]));
+        let primary = engine();
+        let replica = engine();
+        let broken = piece(1, &["INCR n", failing, "INCR n"]);
         follow(&primary, &piece(0, &[])).unwrap();
         assert!(matches!(follow(&primary, &broken), Err(FollowError::Command { is_temporary: false, .. })));
         replicate(&primary, &replica);
@@ -127,11 +134,14 @@ fn after_a_failed_command_every_copy_rejects_that_piece_and_the_next() {
 
 #[test]
 fn a_position_covers_only_its_slots_and_is_discarded_with_its_data() {
-    let (target, restored, halves) = (engine(), engine(), SlotRange::split(2));
+    let target = engine();
+    let restored = engine();
+    let halves = SlotRange::split(2);
     let first = piece(0, &["SET a 1", "SET b 1"]);
     assert_eq!(target.follow(&FollowPiece::decode(&first).unwrap(), NOW, &|_| false), Ok(None));
     follow(&target, &first).unwrap();
-    let (mut steps, moved) = (FollowSteps::default(), position_at(7).narrowed(&halves[..1]).unwrap());
+    let mut steps = FollowSteps::default();
+    let moved = position_at(7).narrowed(&halves[..1]).unwrap();
     steps.push_flush(None, &moved.slots);
     follow(&target, &steps.into_piece(None, &moved)).unwrap();
     assert_eq!(positions(&target), [position_at(0).narrowed(&halves[1..]).unwrap(), moved]);
@@ -149,7 +159,8 @@ fn a_position_covers_only_its_slots_and_is_discarded_with_its_data() {
 
 #[test]
 fn a_position_has_a_stable_encoding_in_a_record() {
-    let (target, [history, server, empty_server]) = (engine(), ["h", "s", "e"].map(String::from));
+    let target = engine();
+    let [history, server, empty_server] = ["h", "s", "e"].map(String::from);
     let to = SourcePosition { written: 4, db: 5, filter: 6, history, server, empty_server, ..position_at(300) };
     follow(&target, &FollowSteps::default().into_piece(None, &to)).unwrap();
     let record = target.log().read_after(Seq(0), 100).unwrap().unwrap().bytes;
@@ -158,7 +169,9 @@ fn a_position_has_a_stable_encoding_in_a_record() {
 
 #[test]
 fn a_damaged_piece_leaves_the_primary_equal_to_its_replica() {
-    let (runner, primary, replica) = (&mut TestRunner::deterministic(), engine(), engine());
+    let runner = &mut TestRunner::deterministic();
+    let primary = engine();
+    let replica = engine();
     for offset in 0..1_000 {
         let mut steps = FollowSteps::default();
         steps.push_command(Database::ZERO, &[b"RPUSH", b"l", b"x"]);

@@ -24,12 +24,15 @@ fn load(engine: &Engine, library: Library) -> String {
 
 #[test]
 fn libraries_are_replicated_by_records_and_by_full_syncs() {
-    let (primary, copy, synced) = (engine(), engine(), engine());
+    let primary = engine();
+    let copy = engine();
+    let synced = engine();
     assert_eq!(load(&primary, library("a", "f")), "");
     assert_eq!(load(&primary, library("b", "g")), "");
     assert_eq!(load(&primary, library("c", "f")), "-ERR Function f already exists\r\n");
     replicate(&primary, &copy);
-    let (mut cursor, mut chunk) = (Cursor::start(), Vec::new());
+    let mut cursor = Cursor::start();
+    let mut chunk = Vec::new();
     while !cursor.is_end() {
         chunk.clear();
         cursor = primary.scan_chunk(&cursor, Seq(0), 1_000, &mut chunk).unwrap().next;

@@ -32,7 +32,8 @@ fn assert_estimates(bucket: Option<BucketPlacement>, options: &str, between: fn(
         let mut cache = Cache::new(Eviction::AllKeysLru, (BYTES as f64 * factor) as u64, bucket);
         replay(&mut cache, 25_000, options, between)
     };
-    let (current, real) = (curve(1.0), HitCurve::MEMORY_FACTORS.map(|factor| curve(factor).hit_ratio));
+    let current = curve(1.0);
+    let real = HitCurve::MEMORY_FACTORS.map(|factor| curve(factor).hit_ratio);
     let estimates = current.estimates.unwrap();
     assert!(
         estimates.iter().zip(real).all(|(estimate, real)| (estimate - real).abs() < 0.02),

@@ -25,7 +25,8 @@ enum Step {
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let (db, key) = (|| 0..DATABASES, writes::key);
+    let db = || 0..DATABASES;
+    let key = writes::key;
     let large = |name: &'static str, element: fn(u8) -> String| {
         key().prop_map(move |key| format!("{name} {key} {}", (0..40).map(element).collect::<Vec<_>>().join(" ")))
     };
@@ -146,7 +147,8 @@ proptest! {
 
     #[test]
     fn a_full_sync_has_the_same_data(before in steps(60), meanwhile in steps(300)) {
-        let (source, copy) = (one_server(), engine_seeded(9));
+        let source = one_server();
+        let copy = engine_seeded(9);
         before.iter().for_each(|step| drop(perform(&source, step)));
         copy.log().reset(source.log().end());
         scan_during(&source, ScanScope::FullSync, &meanwhile, |_, step| receive_into(&copy, step));
@@ -155,7 +157,9 @@ proptest! {
 
     #[test]
     fn a_backup_has_the_same_data_in_one_shard_and_in_three(before in steps(60), meanwhile in steps(300)) {
-        let (source, copy, thirds) = (one_server(), engine_seeded(9), SlotRange::split(3));
+        let source = one_server();
+        let copy = engine_seeded(9);
+        let thirds = SlotRange::split(3);
         before.iter().for_each(|step| drop(perform(&source, step)));
         let mut builders: Vec<_> =
             thirds.iter().map(|slots| PieceBuilder::new(vec![*slots], BTreeMap::new())).collect();
@@ -179,9 +183,12 @@ proptest! {
 
     #[test]
     fn a_migration_reports_only_complete_slots_as_done(before in steps(60), meanwhile in steps(300)) {
-        let (source, target) = (engine_with(true), engine_seeded(9));
+        let source = engine_with(true);
+        let target = engine_seeded(9);
         before.iter().for_each(|step| drop(perform(&source, step)));
-        let ([slots], ring, position) = (ALL_SLOTS, RingEpoch(1), source.log().end());
+        let [slots] = ALL_SLOTS;
+        let ring = RingEpoch(1);
+        let position = source.log().end();
         let mut import = Import { slots, started_in: ring, from: ShardId(0), position, slots_done: 0, ring };
         target.begin_import(&import, &always).unwrap();
         scan_during(&source, ScanScope::Slots { slots, slots_done: 0 }, &meanwhile, |scan, step| {
@@ -208,7 +215,8 @@ fn fill_hash(engine: &Engine, key: &str, fields: usize) {
 
 #[test]
 fn the_records_do_not_grow_with_the_data_and_a_full_member_accepts_them() {
-    let (primary, replica) = (one_server(), engine_seeded(9));
+    let primary = one_server();
+    let replica = engine_seeded(9);
     fill_hash(&primary, "a", 5_000);
     (0..2_000).for_each(|n| drop(run(&primary, &format!("SET k{n} v"))));
     let record_bytes = |line: &str| {
@@ -239,7 +247,8 @@ fn a_transaction_cannot_copy_a_value_more_often_than_memory_allows() {
 
 #[test]
 fn a_scan_ends_although_a_large_value_is_renamed_after_every_chunk() {
-    let (primary, copy) = (one_server(), engine_seeded(9));
+    let primary = one_server();
+    let copy = engine_seeded(9);
     fill_hash(&primary, "a", 5_000);
     let mut scan = Scan::new(ScanScope::FullSync, primary.log().end(), 500);
     copy.log().reset(primary.log().end());
@@ -252,9 +261,11 @@ fn a_scan_ends_although_a_large_value_is_renamed_after_every_chunk() {
 
 /// Scans 400 values, and renames `renames` of them after every chunk. Returns the bytes of the chunks.
 fn scan_under_renames(scope: ScanScope, renames: usize) -> usize {
-    let (primary, copy) = (one_server(), engine_seeded(9));
+    let primary = one_server();
+    let copy = engine_seeded(9);
     (0..400).for_each(|n| drop(run(&primary, &format!("SETRANGE {n}:0 999 x"))));
-    let (mut scan, mut bytes) = (Scan::new(scope, primary.log().end(), 500), 0);
+    let mut scan = Scan::new(scope, primary.log().end(), 500);
+    let mut bytes = 0;
     copy.log().reset(primary.log().end());
     let mut receive = |_: &Scan, step| {
         bytes += if let ScanStep::Chunk(chunk) = &step { chunk.len() } else { 0 };
@@ -279,7 +290,8 @@ fn a_scan_ends_although_many_values_are_renamed_after_every_chunk() {
 
 #[test]
 fn many_renamed_keys_are_sent_again_before_the_scan_has_passed_all_slots() {
-    let (primary, copy) = (one_server(), engine_seeded(9));
+    let primary = one_server();
+    let copy = engine_seeded(9);
     (0..3_000).for_each(|n| drop(run(&primary, &format!("SET old{n} v"))));
     let mut scan = Scan::new(ScanScope::FullSync, primary.log().end(), 500);
     copy.log().reset(primary.log().end());

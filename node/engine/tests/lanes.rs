@@ -31,7 +31,8 @@ fn while_locked(engine: &Engine, key: &str, work: impl Fn()) {
 
 #[test]
 fn at_a_hundred_shards_a_command_locks_only_its_own_slot() {
-    let (engine, shard) = (engine(), SlotRange::split(100)[1]);
+    let engine = engine();
+    let shard = SlotRange::split(100)[1];
     let is_locked = |slot: &u16| {
         let slots = range(*slot, *slot);
         let scanned =
@@ -45,7 +46,8 @@ fn at_a_hundred_shards_a_command_locks_only_its_own_slot() {
 
 #[test]
 fn a_chunk_spans_lanes_and_ends_before_a_locked_one() {
-    let (engine, keys) = (engine(), [1, 2, 3].map(key_in));
+    let engine = engine();
+    let keys = [1, 2, 3].map(key_in);
     keys.iter().for_each(|key| drop(run(&engine, &format!("SET {key} 1"))));
     let first_chunk = || {
         let scanned = engine.scan_chunk(&Cursor::start(), engine.log().end().seq, 1 << 20, &mut Vec::new()).unwrap();
@@ -57,7 +59,10 @@ fn a_chunk_spans_lanes_and_ends_before_a_locked_one() {
 
 #[test]
 fn a_read_does_not_wait_for_an_import_into_its_lane() {
-    let (source, target, slots, ring) = (engine(), engine(), range(256, 256), RingEpoch(1));
+    let source = engine();
+    let target = engine();
+    let slots = range(256, 256);
+    let ring = RingEpoch(1);
     assert_eq!(lane_of(slots.first), lane_of(Slot::new(1).unwrap()));
     target.slots().set(ring, &[range(0, 255)], &[]);
     let import =
@@ -75,7 +80,8 @@ fn a_read_does_not_wait_for_an_import_into_its_lane() {
 
 #[test]
 fn scan_cursors_advance_in_slot_order() {
-    let (engine, slots) = (engine(), [3, 255, 256, 258, 9_000]);
+    let engine = engine();
+    let slots = [3, 255, 256, 258, 9_000];
     let keys = slots.map(key_in);
     keys.iter().for_each(|key| drop(run(&engine, &format!("SET {key} 1"))));
     let mut cursor = 0;
@@ -89,7 +95,8 @@ fn scan_cursors_advance_in_slot_order() {
 
 #[test]
 fn a_flush_logs_whole_ranges_and_spares_keys_of_unowned_slots() {
-    let (primary, replica) = (engine(), engine());
+    let primary = engine();
+    let replica = engine();
     // `a` is in slot 15,495, and `b` in 3,300.
     run(&primary, "MSET a 1 b 1");
     primary.slots().set(RingEpoch(1), &[range(100, 9_000)], &[]);
@@ -112,7 +119,8 @@ fn a_tag_flush_waits_only_for_its_own_parked_slots() {
 fn a_bucket_keeps_its_new_keys_where_lanes_have_unequal_shares() {
     const BUCKET: u8 = 16;
     // Half of the lanes have one of these slots, and the others two.
-    let (engine, shard) = (engine(), range(0, 383));
+    let engine = engine();
+    let shard = range(0, 383);
     let limits = BucketLimits {
         bytes_max: 400 << 10,
         ttl_default_ms: None,

@@ -18,10 +18,12 @@ const ELEMENTS: usize = 60_000;
 #[test]
 fn long_records_reach_a_replica_and_take_no_more_memory_than_a_member_has() {
     let member = || {
-        let (maxmemory_bytes, log_bytes_max) = (MEMORY_MAX as u64, LOG_BYTES_MAX);
+        let maxmemory_bytes = MEMORY_MAX as u64;
+        let log_bytes_max = LOG_BYTES_MAX;
         Engine::new(EngineConfig { maxmemory_bytes, log_bytes_max, ..EngineConfig::default() })
     };
-    let (primary, replica) = (member(), member());
+    let primary = member();
+    let replica = member();
     let run = |words: &[&[u8]]| {
         let args: Vec<Vec<u8>> = words.iter().map(|word| word.to_vec()).collect();
         let (executed, reply) = execute(&primary, &args, NOW, Protocol::Resp2);
@@ -33,7 +35,8 @@ fn long_records_reach_a_replica_and_take_no_more_memory_than_a_member_has() {
         drop((primary.lanes.take_garbage(), replica.lanes.take_garbage()));
     };
     for number in 0..ELEMENTS {
-        let (name, value) = (format!("element-{number}"), [b'v'; 250]);
+        let name = format!("element-{number}");
+        let value = [b'v'; 250];
         run(&[b"HSET", b"hash", name.as_bytes(), &value]);
         run(&[b"SADD", b"set", name.as_bytes(), &value[..number % 100]]);
         run(&[b"ZADD", b"board", b"1.5", name.as_bytes()]);

@@ -9,7 +9,8 @@ const MEMBER_BYTES: usize = 60_000;
 /// A primary with 60 MB in one collection, and its replica.
 fn filled(add: &[&str]) -> (Engine, Engine) {
     let member = || Engine::new(EngineConfig { maxmemory_bytes: 72 << 20, ..EngineConfig::default() });
-    let (primary, replica) = (member(), member());
+    let primary = member();
+    let replica = member();
     for number in 0..MEMBERS {
         let member = format!("{number:04}{}", "m".repeat(MEMBER_BYTES));
         let args: Vec<Vec<u8>> = add.iter().chain([&member.as_str()]).map(|word| word.as_bytes().to_vec()).collect();

@@ -18,7 +18,8 @@ fn later(ms: u64) -> UnixMs {
 
 #[test]
 fn expired_keys_are_hidden_at_once_and_deleted_by_a_record() {
-    let (primary, copy) = (engine(), engine());
+    let primary = engine();
+    let copy = engine();
     run(&primary, "SET a 1 PX 100");
     run(&primary, "HSET h f v");
     run(&primary, "PEXPIRE h 50");
@@ -38,7 +39,8 @@ fn expired_keys_are_hidden_at_once_and_deleted_by_a_record() {
 
 #[test]
 fn a_write_treats_an_expired_key_as_absent() {
-    let (primary, copy) = (engine(), engine());
+    let primary = engine();
+    let copy = engine();
     run(&primary, "SET a 41 PX 100");
     run(&primary, "HSET h old v");
     run(&primary, "PEXPIRE h 100");
@@ -59,7 +61,8 @@ fn expiry_cycles_respect_their_budget_and_remove_every_expired_key() {
         run(&engine, &format!("SET {{one}}{n} v PX {}", 1000 + n));
         run(&engine, &format!("SET {{one}}stays{n} v"));
     }
-    let (mut removed, mut cycles) = (0, 0);
+    let mut removed = 0;
+    let mut cycles = 0;
     while removed < 3000 {
         let in_cycle = engine.expire_cycle(later(10_000), 100, &always);
         assert!(in_cycle <= 100);
@@ -79,7 +82,8 @@ fn without_a_permit_nothing_is_expired_evicted_or_executed() {
     let never = |_: Access| false;
     assert_eq!(engine.expire_cycle(later(100), 100, &never), 0);
     assert_eq!(engine.evict_cycle(later(100), 100, &never), 0);
-    let (digests_before, end) = (digests(&engine), engine.log().end());
+    let digests_before = digests(&engine);
+    let end = engine.log().end();
     for line in ["SET a 2", "GET a", "SCAN 0", "FLUSHALL", "DBSIZE", "KEYS *", "RANDOMKEY", "MSET {a}1 1 {a}2 2"] {
         let args = words(line);
         let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
@@ -146,7 +150,8 @@ fn executed_after(engine: &Engine, key: &str) -> Seq {
 fn appends_wake_the_listener_once_the_lanes_are_free() {
     let engine = Arc::new(engine());
     let woken = Arc::new(AtomicUsize::new(0));
-    let (weak, counter) = (Arc::downgrade(&engine), Arc::clone(&woken));
+    let weak = Arc::downgrade(&engine);
+    let counter = Arc::clone(&woken);
     engine.log().on_append(Box::new(move |_| {
         // This would deadlock if a lane were still locked.
         weak.upgrade().unwrap().barrier().unwrap();
@@ -242,7 +247,8 @@ fn dropped_values_are_freed_in_small_batches() {
     }
     run(&engine, "HPEXPIRE expiring 100000 FIELDS 2 1 2");
     run(&engine, "FLUSHALL");
-    let (mut dropped, mut count) = (engine.lanes.take_garbage(), 0);
+    let mut dropped = engine.lanes.take_garbage();
+    let mut count = 0;
     loop {
         match dropped.drop_some(BATCH) {
             0 => break,
@@ -274,7 +280,8 @@ fn without_eviction_a_full_engine_refuses_writes_that_need_memory() {
 #[test]
 fn a_short_request_cannot_create_copies_that_exceed_the_memory_limit() {
     const TIMES: usize = 40;
-    let (engine, long) = (engine(), vec![b'x'; (1 << 20) - 4096]);
+    let engine = engine();
+    let long = vec![b'x'; (1 << 20) - 4096];
     let send_args = |args: &[Vec<u8>]| {
         let held = engine.log().end().seq;
         engine.log().set_held(HeldThrough { in_sync: held, all: held });
@@ -388,14 +395,15 @@ fn hot_keys_after_a_scan(eviction: Eviction) -> usize {
 
 #[test]
 fn hot_keys_survive_a_scan_with_s3fifo_but_not_with_lru() {
-    let (kept, kept_by_lru) =
-        (hot_keys_after_a_scan(Eviction::AllKeysS3Fifo), hot_keys_after_a_scan(Eviction::AllKeysLru));
+    let kept = hot_keys_after_a_scan(Eviction::AllKeysS3Fifo);
+    let kept_by_lru = hot_keys_after_a_scan(Eviction::AllKeysLru);
     assert!(kept >= 240 && kept_by_lru < 100, "of 300 hot keys S3-FIFO kept {kept}, LRU {kept_by_lru}");
 }
 
 #[test]
 fn evictions_are_replicated() {
-    let (primary, copy) = (engine(), engine());
+    let primary = engine();
+    let copy = engine();
     for n in 0..500 {
         run(&primary, &format!("SET k{n} v"));
     }
@@ -423,7 +431,8 @@ fn transact(engine: &Engine, lines: &[&str], watches: &[ringmaster_engine::Watch
 
 #[test]
 fn a_transaction_is_one_record_whatever_it_contains() {
-    let (primary, copy) = (engine(), engine());
+    let primary = engine();
+    let copy = engine();
     let (executed, reply) = transact(
         &primary,
         &["SET {a}1 5", "INCR {a}1", "LPUSH {a}1 x", "PING", "SELECT 1", "SET {a}1 other", "DBSIZE", "GET {a}1"],
@@ -487,8 +496,8 @@ fn a_watched_key_that_expires_has_changed_but_one_that_had_expired_has_not() {
     let engine = engine();
     let later = later(10);
     run(&engine, "SET a 1 PX 5");
-    let (before, after) =
-        (engine.watch(Database::ZERO, b"a", NOW).unwrap(), engine.watch(Database::ZERO, b"a", later).unwrap());
+    let before = engine.watch(Database::ZERO, b"a", NOW).unwrap();
+    let after = engine.watch(Database::ZERO, b"a", later).unwrap();
     assert!(before.has_changed(later) && !after.has_changed(later), "whether it was taken out or not");
     assert_eq!(engine.expire_cycle(later, 10, &always), 1);
     assert!(before.has_changed(later) && !after.has_changed(later), "it was gone already");
@@ -512,7 +521,8 @@ fn with_long_value(mebibytes: usize, maxmemory_bytes: u64) -> Engine {
 
 #[test]
 fn a_long_record_waits_until_replicas_hold_the_one_before_it() {
-    let (primary, replica) = (with_long_value(20, 0), engine());
+    let primary = with_long_value(20, 0);
+    let replica = engine();
     let rename = || crate::common::execute_raw(&primary, &words("RENAME long other"), NOW, Protocol::Resp2).0;
     assert_eq!(rename(), ExecOutcome::NotPermitted, "the log would drop the first, which no replica has");
     assert_eq!(run(&primary, "EXISTS long other"), "1");
@@ -531,7 +541,8 @@ fn a_command_whose_record_does_not_fit_in_memory_is_refused_and_changes_nothing(
     let engine = with_long_value(40, 48 << 20);
     let held = engine.log().end().seq;
     engine.log().set_held(HeldThrough { in_sync: held, all: held });
-    let (before, end) = (digests(&engine), engine.log().end());
+    let before = digests(&engine);
+    let end = engine.log().end();
     for line in ["RENAME long other", "RENAMENX long other", "COPY long other", "BITOP NOT other long"] {
         assert_eq!(run(&engine, line), "(error) OOM command not allowed when used memory > 'maxmemory'.", "{line}");
     }
@@ -569,7 +580,8 @@ fn a_started_script_completes_however_far_a_spare_lags() {
     };
     let mut script = |txn: &mut ScriptTxn<'_, '_>, reply: &mut ReplyBuf| {
         for number in 0..4 {
-            let (key, value) = (format!("{{a}}written-{number}"), vec![b'y'; 900 << 10]);
+            let key = format!("{{a}}written-{number}");
+            let value = vec![b'y'; 900 << 10];
             let called = txn.call(lookup(b"set").unwrap(), &[b"set", key.as_bytes(), &value], reply);
             assert_eq!(called, CallOutcome::Replied);
         }

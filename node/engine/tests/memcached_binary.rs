@@ -30,7 +30,8 @@ struct Sample {
 fn samples() -> impl Strategy<Value = Vec<Sample>> {
     let key = prop_oneof![3 => Just(b"a b\r\n".to_vec()), 1 => prop::collection::vec(any::<u8>(), 1..=250)];
     let extras = prop_oneof![Just([0; 20]), Just([0xff; 20]), any::<[u8; 20]>()];
-    let (value, cas) = (prop::collection::vec(any::<u8>(), 0..64), prop_oneof![Just(0), any::<u64>()]);
+    let value = prop::collection::vec(any::<u8>(), 0..64);
+    let cas = prop_oneof![Just(0), any::<u64>()];
     let parts = (select(SHAPES), any::<Index>(), extras, key, value, cas);
     let sample = parts.prop_map(|((opcodes, extras_bytes, has_value), index, extras, key, value, cas)| {
         let value = has_value.then_some(value);
@@ -44,7 +45,10 @@ fn samples() -> impl Strategy<Value = Vec<Sample>> {
 
 /// The frames of a stream that arrives `step` bytes at a time.
 fn frames(wire: &[u8], step: usize) -> Vec<Arrival<'_>> {
-    let (mut framer, mut found, mut start, mut end) = (Framer::default(), Vec::new(), 0, 0);
+    let mut framer = Framer::default();
+    let mut found = Vec::new();
+    let mut start = 0;
+    let mut end = 0;
     loop {
         match framer.next(&wire[start..end], LIMITS) {
             Arrival::Incomplete(_) if end == wire.len() => return found,
@@ -67,7 +71,8 @@ proptest! {
         let wire: Vec<u8> = samples.iter().flat_map(|sample| sample.wire.clone()).collect();
         let likely_keys = LikelyKeys { keys: Words(b""), requests: &wire };
         prop_assert!(likely_keys.eq(samples.iter().map(|sample| sample.key.as_slice())));
-        let (engine, frames) = (engine(), frames(&wire, step));
+        let engine = engine();
+        let frames = frames(&wire, step);
         prop_assert_eq!(frames.len(), samples.len());
         for (frame, sample) in frames.iter().zip(&samples) {
             let Arrival::Binary { packet, .. } = frame else { panic!("{frame:?}") };

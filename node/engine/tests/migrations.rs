@@ -29,7 +29,8 @@ fn slot_of(key: &str) -> SlotRange {
 
 /// All slots outside `slots`.
 fn other_slots(slots: &SlotRange) -> Vec<SlotRange> {
-    let (first, last) = (slots.first.number(), slots.last.number());
+    let first = slots.first.number();
+    let last = slots.last.number();
     let before = first.checked_sub(1).map(|last| range(0, last));
     before.into_iter().chain((last < 16_383).then(|| range(last + 1, 16_383))).collect()
 }
@@ -39,7 +40,8 @@ fn moved_slots() -> impl Strategy<Value = SlotRange> {
     let mut slots: Vec<u16> = ["t", "k0", "k1", "k2"].map(|key| Slot::of_key(key.as_bytes()).number()).to_vec();
     slots.sort_unstable();
     (0usize..4, 0usize..4, 0u16..130, 0u16..130).prop_map(move |(one, other, before, after)| {
-        let (first, last) = (slots[one.min(other)], slots[one.max(other)]);
+        let first = slots[one.min(other)];
+        let last = slots[one.max(other)];
         range(first.saturating_sub(before), (last + after).min(16_383))
     })
 }
@@ -125,7 +127,9 @@ impl Migration {
         let [source, source_replica, target, target_replica, control] = engines_seeded([1, 2, 3, 4, 5]);
         target.slots().set(STARTED, &other_slots(&slots), &[]);
         target_replica.slots().set(STARTED, &other_slots(&slots), &[]);
-        let (cursor, sent, now) = (Cursor::after_slots(0, &slots), Seq(0), NOW);
+        let cursor = Cursor::after_slots(0, &slots);
+        let sent = Seq(0);
+        let now = NOW;
         Self {
             slots,
             source,
@@ -257,7 +261,8 @@ impl Migration {
             }
             Step::Join => {
                 self.engine_count += 1;
-                let (engine, end) = (engine_seeded(engine_count + 1), self.target.log().end());
+                let engine = engine_seeded(engine_count + 1);
+                let end = self.target.log().end();
                 engine.log().reset(end);
                 engine.slots().set(STARTED, &other_slots(&self.slots), &[]);
                 self.joining = Some(JoiningReplica { engine, cursor: Cursor::start(), sent: end.seq });
@@ -350,7 +355,8 @@ proptest! {
         // The target shard takes over the slots, and the source shard empties them.
         target.slots().set(FINISHED, &[range(0, 16_383)], &[]);
         source.slots().set(FINISHED, &other_slots(&slots), &[]);
-        let (moved, held) = (target.dbsize(Database::ZERO) - control.dbsize(Database::ZERO), source.lanes.key_count());
+        let moved = target.dbsize(Database::ZERO) - control.dbsize(Database::ZERO);
+        let held = source.lanes.key_count();
         let emptied = source.empty_slots(&[slots], FINISHED, &always);
         prop_assert_eq!(emptied.is_some(), moved > 0);
         prop_assert_eq!(source.lanes.key_count(), held - moved);
@@ -379,12 +385,15 @@ proptest! {
 
 /// A target that owns the key `own`, and has imported `{moved}a` and `{moved}b`. The second has a TTL of 5 ms.
 fn target_with_import() -> (Engine, Import) {
-    let (source, target, slots) = (engine(), engine_seeded(9), slot_of("moved"));
+    let source = engine();
+    let target = engine_seeded(9);
+    let slots = slot_of("moved");
     run(&source, "SET {moved}a 1");
     run(&source, "SET {moved}b 2 PX 5");
     target.slots().set(STARTED, &other_slots(&slots), &[]);
     run(&target, "SET own 1");
-    let (mut chunk, cursor) = (Vec::new(), Cursor::after_slots(0, &slots));
+    let mut chunk = Vec::new();
+    let cursor = Cursor::after_slots(0, &slots);
     let scanned = source.scan_slots(&slots, &cursor, source.log().end().seq, 1000, &mut chunk).unwrap();
     assert!(scanned.next.is_end());
     let import =
@@ -401,7 +410,8 @@ fn an_import_record_that_the_log_does_not_retain_gets_a_sequence_and_cannot_be_r
     let source = engine();
     let import_write = |line| {
         run(&source, line);
-        let (mut chunk, cursor) = (Vec::new(), Cursor::after_slots(0, &import.slots));
+        let mut chunk = Vec::new();
+        let cursor = Cursor::after_slots(0, &import.slots);
         source.scan_slots(&import.slots, &cursor, source.log().end().seq, 1000, &mut chunk).unwrap();
         target.import_chunk(&import, &chunk, &always).unwrap().unwrap()
     };
@@ -484,10 +494,8 @@ fn transact(engine: &Engine, lines: &[&str], watches: &[Watch]) -> (ExecOutcome,
     let args: Vec<Vec<&[u8]>> = lines.iter().map(|args| args.iter().map(Vec::as_slice).collect()).collect();
     let queued: Vec<TxnCommand<'_>> =
         args.iter().map(|args| TxnCommand { spec: lookup(args[0]).unwrap(), args }).collect();
-    let (ctx, mut reply) = (
-        Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &always, fetches: None },
-        ReplyBuf::new(Protocol::Resp2),
-    );
+    let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &always, fetches: None };
+    let mut reply = ReplyBuf::new(Protocol::Resp2);
     let executed = engine.execute_transaction(&queued, watches, &ctx, &mut |_, _| None, &mut reply);
     let reply = reply.take();
     (executed, if reply.is_empty() { String::new() } else { crate::common::show(&reply) })
@@ -516,7 +524,8 @@ fn a_transaction_aborts_if_a_watched_key_migrated_to_another_shard() {
 #[test]
 fn an_import_that_is_not_permitted_does_nothing() {
     let (target, import) = target_with_import();
-    let (before, end) = (digests(&target), target.log().end());
+    let before = digests(&target);
+    let end = target.log().end();
     let never = |_: Access| false;
     assert_eq!(target.begin_import(&Import { slots_done: 0, ..import }, &never), None);
     assert_eq!(target.import_chunk(&import, &[], &never), Ok(None));
@@ -535,7 +544,8 @@ fn record(line: &str) -> Batch {
 fn an_invalid_import_record_is_refused_and_leaves_replicas_equal() {
     for line in ["SET own 2", "FLUSHALL"] {
         let (target, import) = target_with_import();
-        let (before, end) = (digests(&target), target.log().end());
+        let before = digests(&target);
+        let end = target.log().end();
         target.import_log(&import, &record(line), &always).unwrap_err();
         assert_eq!((digests(&target), target.log().end(), target.imports.all()), (before, end, vec![import]), "{line}");
     }
@@ -568,7 +578,9 @@ fn a_shard_without_slots_gets_only_the_functions_of_the_source() {
 /// The source shard has the library `a`, and the target shard has `b`. During the migration, the source shard flushes
 /// its libraries and loads `c`.
 fn libraries_after_migration(target_slots: &[SlotRange]) -> Vec<String> {
-    let (source, target, slots) = (engine(), engine(), slot_of("moved"));
+    let source = engine();
+    let target = engine();
+    let slots = slot_of("moved");
     let names = |engine: &Engine| engine.libraries.all().iter().map(|library| library.name.clone()).collect::<Vec<_>>();
     let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &always, fetches: None };
     source.change_script_cache(None, CacheChange::Insert { body: b"return 1", is_pinned: true }, &ctx);
@@ -584,7 +596,8 @@ fn libraries_after_migration(target_slots: &[SlotRange]) -> Vec<String> {
     load(&source, "a");
     load(&target, "b");
     target.slots().set(STARTED, target_slots, &[]);
-    let (mut chunk, mut cursor) = (Vec::new(), Cursor::after_slots(0, &slots));
+    let mut chunk = Vec::new();
+    let mut cursor = Cursor::after_slots(0, &slots);
     let scanned = source.scan_slots(&slots, &cursor, source.log().end().seq, 1000, &mut chunk).unwrap();
     let import =
         Import { slots, started_in: STARTED, from: ShardId(0), position: scanned.at, slots_done: 1, ring: STARTED };
@@ -609,7 +622,8 @@ fn libraries_after_migration(target_slots: &[SlotRange]) -> Vec<String> {
 
 #[test]
 fn a_script_waits_for_a_parked_slot_that_it_did_not_declare() {
-    let (source, declared) = (engine(), Slot::of_key(b"declared"));
+    let source = engine();
+    let declared = Slot::of_key(b"declared");
     let is_in_same_lane = |key: &String| {
         let slot = Slot::of_key(key.as_bytes());
         slot != declared && lane_of(slot) == lane_of(declared)
@@ -651,10 +665,8 @@ fn a_script_does_not_reach_keys_of_another_shard_that_it_did_not_declare() {
     let mut script = |txn: &mut ScriptTxn<'_, '_>, reply: &mut ReplyBuf| {
         let _outcome = txn.call(lookup(b"del").unwrap(), &[b"del", b"{moved}a"], reply);
     };
-    let (ctx, mut reply) = (
-        Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &always, fetches: None },
-        ReplyBuf::new(Protocol::Resp2),
-    );
+    let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &always, fetches: None };
+    let mut reply = ReplyBuf::new(Protocol::Resp2);
     target.execute_script(&call, &ctx, &mut script, &mut reply);
     let expected = "(error) ERR Script attempted to access a non local key in a cluster node";
     assert_eq!(crate::common::show(&reply.take()), expected);

@@ -23,7 +23,9 @@ fn strings(reply: &str) -> Vec<String> {
 
 /// Runs a scan to its end, and returns all elements.
 fn scan(engine: &Engine, command: &[&str], count: u16) -> Vec<String> {
-    let (mut found, mut cursor, count) = (Vec::new(), "0".to_owned(), count.to_string());
+    let mut found = Vec::new();
+    let mut cursor = "0".to_owned();
+    let count = count.to_string();
     loop {
         let reply = call(engine, &[command, &[&cursor, "COUNT", &count]].concat());
         let (next, elements) = reply[1..reply.len() - 1].split_once(' ').unwrap();
@@ -86,7 +88,8 @@ enum SetStep {
 fn bounds(start: i16, end: i16, len: usize) -> std::ops::Range<usize> {
     let len = len as i64;
     let from_end = |rank: i64| if rank < 0 { rank + len } else { rank };
-    let (start, end) = (from_end(start.into()).max(0), from_end(end.into()).min(len - 1));
+    let start = from_end(start.into()).max(0);
+    let end = from_end(end.into()).min(len - 1);
     if start > end { 0..0 } else { start as usize..end as usize + 1 }
 }
 
@@ -101,7 +104,8 @@ proptest! {
         2 => (element(), any::<i8>()).prop_map(|(f, by)| HashStep::Incr(f, by)),
         1 => (1u16..40).prop_map(HashStep::Check),
     ], 0..900), first_len in prop_oneof![1 => Just(0), 1 => 510..530usize]) {
-        let (engine, copy) = (engine(), engine());
+        let copy = engine();
+        let engine = engine();
         let mut model = BTreeMap::<String, String>::new();
         // A packed hash holds 512 fields. A long element would unpack it before it has that many.
         let first = (0..first_len).map(|n| HashStep::Set(format!("e{n}"), n.to_string()));
@@ -162,7 +166,8 @@ proptest! {
         1 => (-45i16..45, 0i16..3).prop_map(|(a, n)| ZStep::RemByScore(a, a + n)),
         1 => (1u16..40).prop_map(ZStep::Check),
     ], 0..900)) {
-        let (engine, copy) = (engine(), engine());
+        let copy = engine();
+        let engine = engine();
         let mut scores = BTreeMap::<String, i16>::new();
         for step in steps {
             let sorted: BTreeSet<(i16, String)> = scores.iter().map(|(m, s)| (*s, m.clone())).collect();
@@ -199,7 +204,8 @@ proptest! {
                     let within = |s: i16| if open { low < s && s < high } else { low <= s && s <= high };
                     let members: Vec<&str> = sorted.iter().filter(|(s, _)| within(*s)).map(|(_, m)| m.as_str()).collect();
                     let prefix = if open { "(" } else { "" };
-                    let (low, high) = (format!("{prefix}{low}"), format!("{prefix}{high}"));
+                    let low = format!("{prefix}{low}");
+                    let high = format!("{prefix}{high}");
                     prop_assert_eq!(call(&engine, &["ZCOUNT", "z", &low, &high]), members.len().to_string());
                     prop_assert_eq!(call(&engine, &["ZRANGEBYSCORE", "z", &low, &high]), array(members.iter().copied()));
                     let backwards = call(&engine, &["ZREVRANGEBYSCORE", "z", &high, &low]);
@@ -254,7 +260,8 @@ proptest! {
         1 => (0i16..20, -20i16..-1).prop_map(|(a, b)| ListStep::Trim(a, b)),
         2 => (element(), element(), any::<bool>()).prop_map(|(p, v, after)| ListStep::Insert(p, v, after)),
     ], 0..900)) {
-        let (engine, copy) = (engine(), engine());
+        let copy = engine();
+        let engine = engine();
         let mut model = Vec::<String>::new();
         for step in steps {
             match step {
@@ -337,7 +344,8 @@ proptest! {
         2 => element().prop_map(SetStep::IsMember),
         1 => (1u16..40).prop_map(SetStep::Check),
     ], 0..900)) {
-        let (engine, copy) = (engine(), engine());
+        let copy = engine();
+        let engine = engine();
         let mut model = BTreeSet::<String>::new();
         for step in steps {
             match step {
@@ -378,8 +386,10 @@ proptest! {
 
     #[test]
     fn strings_equal_bytes_with_a_deadline(steps in prop::collection::vec((0u8..12, 0u8..6, 0u16..50, 0u32..3000), 0..400)) {
-        let (engine, copy) = (engine(), engine());
-        let (mut model, mut now) = (BTreeMap::<String, (Vec<u8>, Option<u64>)>::new(), NOW);
+        let copy = engine();
+        let engine = engine();
+        let mut model = BTreeMap::<String, (Vec<u8>, Option<u64>)>::new();
+        let mut now = NOW;
         for (kind, key, number, ms) in steps {
             let key = format!("k{key}");
             let call = |args: &[&str]| {
@@ -460,8 +470,10 @@ proptest! {
 
     #[test]
     fn streams_equal_an_ordered_map(steps in prop::collection::vec((0u8..6, 0u64..60, 0u64..4, 0usize..40), 0..300)) {
-        let (engine, copy) = (engine(), engine());
-        let (mut model, mut last) = (BTreeMap::<(u64, u64), usize>::new(), (0, 0));
+        let copy = engine();
+        let engine = engine();
+        let mut model = BTreeMap::<(u64, u64), usize>::new();
+        let mut last = (0, 0);
         for (number, (kind, ms, seq, count)) in steps.into_iter().enumerate() {
             let id = format!("{ms}-{seq}");
             match kind {
@@ -509,7 +521,9 @@ proptest! {
             let key = if n % 2 == 0 { format!("{{one}}stays{n}") } else { format!("stays{n}") };
             call(&engine, &["SET", &key, "v"]);
         }
-        let (mut found, mut cursor, mut churn) = (Vec::new(), "0".to_owned(), churn.into_iter());
+        let mut found = Vec::new();
+        let mut cursor = "0".to_owned();
+        let mut churn = churn.into_iter();
         loop {
             let reply = call(&engine, &["SCAN", &cursor, "COUNT", &count.to_string()]);
             let (next, keys) = reply[1..reply.len() - 1].split_once(' ').unwrap();

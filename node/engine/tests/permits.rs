@@ -37,7 +37,9 @@ fn assert_changes_nothing(mut work: impl FnMut(&Engine, &Ctx<'_>)) {
     }
     set_quota(100);
     engine.set_maxmemory(200, Eviction::AllKeysLru);
-    let (end, keys, data) = (engine.log().end(), engine.lanes.key_count(), digests(&engine));
+    let end = engine.log().end();
+    let keys = engine.lanes.key_count();
+    let data = digests(&engine);
     for db in [0, BUCKET].map(Database::from_byte) {
         work(&engine, &Ctx { now: LATER, db, touches: true, permit: &only_reads, fetches: None });
     }
@@ -101,7 +103,8 @@ fn no_command_changes_a_replica_alone_or_in_a_transaction() {
     assert_changes_nothing(|engine, ctx| {
         for owned in lines.iter().map(|line| words(line)) {
             let args: Vec<&[u8]> = owned.iter().map(Vec::as_slice).collect();
-            let (spec, reply) = (lookup(args[0]).unwrap(), &mut ReplyBuf::default());
+            let spec = lookup(args[0]).unwrap();
+            let reply = &mut ReplyBuf::default();
             if spec.accepts(args.len()) && spec.check_subcommand(&args).is_ok() {
                 engine.execute(spec, &args, ctx, reply);
                 engine.execute_transaction(&[TxnCommand { spec, args: &args }], &[], ctx, &mut |_, _| None, reply);
@@ -126,7 +129,8 @@ fn no_background_work_changes_a_replica() {
 
 #[test]
 fn a_replica_that_wrote_its_own_record_refuses_the_next_batch() {
-    let (primary, replica) = (engine(), engine());
+    let primary = engine();
+    let replica = engine();
     run(&primary, "SET a 1");
     replicate(&primary, &replica);
     run(&replica, "DEL a");

@@ -108,8 +108,9 @@ impl World {
     fn attempt(&self, key: usize, line: &str) -> Result<String, Arc<Waiter>> {
         let owned = words(&line.replace('$', NAMES[key % 2]));
         let args: Vec<&[u8]> = owned.iter().map(Vec::as_slice).collect();
-        let (spec, db, mut reply) =
-            (lookup(args[0]).unwrap(), Database::from_byte((key / 2) as u8), ReplyBuf::new(Protocol::Resp2));
+        let spec = lookup(args[0]).unwrap();
+        let db = Database::from_byte((key / 2) as u8);
+        let mut reply = ReplyBuf::new(Protocol::Resp2);
         let waiter = Waiter::new(spec, &args, db, Protocol::Resp2, || {});
         let ctx = Ctx { now: self.now(), db, touches: true, permit: &always, fetches: None };
         match self.engine.execute_or_wait(spec, &args, &ctx, &mut reply, |_| Arc::clone(&waiter)) {
@@ -136,7 +137,8 @@ impl World {
 
     /// Checks the outcome of a `GETEX FILL` against the model.
     fn check(&mut self, key: usize, reply: Result<String, Arc<Waiter>>, hold_s: u64, below_s: u64, waits: bool) {
-        let (model, now_s) = (&mut self.keys[key], self.now_s);
+        let model = &mut self.keys[key];
+        let now_s = self.now_s;
         let is_due = model.value.is_none_or(|(_, end_s)| end_s - now_s < below_s) && now_s >= model.held_until_s;
         if waits && !is_due && model.value.is_none() {
             return model.waiting.push((reply.unwrap_err(), hold_s, below_s));
@@ -154,7 +156,8 @@ impl World {
     }
 
     fn perform(&mut self, number: usize, key: usize, step: &Step) {
-        let (before, new) = (self.keys.each_ref().map(|key| key.value), Some((number, self.now_s + TTL_S)));
+        let before = self.keys.each_ref().map(|key| key.value);
+        let new = Some((number, self.now_s + TTL_S));
         let set = format!("SET $ {number} EX {TTL_S}");
         match *step {
             Step::GetOrFill { hold_s, below_s, waits } => {
@@ -209,7 +212,8 @@ impl World {
                 (0..KEYS).for_each(|key| self.change(key, before[key]));
             }
             Step::SlotLeaves | Step::SlotReturns => {
-                let (slot, ring) = (Slot::of_key(NAMES[key % 2].as_bytes()), RingEpoch(0));
+                let slot = Slot::of_key(NAMES[key % 2].as_bytes());
+                let ring = RingEpoch(0);
                 if matches!(step, Step::SlotLeaves) {
                     self.engine.empty_slots(&[SlotRange { first: slot, last: slot }], ring, &always);
                 } else {

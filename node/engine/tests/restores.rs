@@ -9,7 +9,8 @@ use ringmaster_ring::{Seq, Slot, SlotRange};
 
 /// Returns the whole log of `source`, restricted to `slots`, as one batch to restore.
 fn log_of(source: &Engine, slots: SlotRange, buckets: &[(u8, u8)]) -> bytes::Bytes {
-    let (mut builder, mut seq) = (PieceBuilder::new(vec![slots], buckets.iter().copied().collect()), Seq(0));
+    let mut builder = PieceBuilder::new(vec![slots], buckets.iter().copied().collect());
+    let mut seq = Seq(0);
     while let Some(batch) = source.log().read_after(seq, 1_000).unwrap() {
         builder.add_records(&batch).unwrap();
         seq = batch.last;
@@ -26,11 +27,14 @@ proptest! {
         meanwhile in prop::collection::vec(writes::command(), 0..60),
         compresses in any::<bool>(),
     ) {
-        let (source, thirds) = (engine(), SlotRange::split(3));
+        let source = engine();
+        let thirds = SlotRange::split(3);
         let targets = engines_seeded([2, 3, 4]);
         let mut builders: Vec<PieceBuilder> = thirds.iter().map(|slots| PieceBuilder::new(vec![*slots], BTreeMap::new())).collect();
         before.iter().for_each(|line| drop(run(&source, line)));
-        let (mut cursor, mut sent, mut meanwhile) = (Cursor::start(), source.log().end().seq, meanwhile.iter());
+        let mut cursor = Cursor::start();
+        let mut sent = source.log().end().seq;
+        let mut meanwhile = meanwhile.iter();
         while !cursor.is_end() {
             let mut chunk = Vec::new();
             let scanned = source.scan_chunk(&cursor, sent, 300, &mut chunk).unwrap();
@@ -62,7 +66,10 @@ proptest! {
 
 #[test]
 fn a_flush_affects_only_the_slots_of_its_shard_and_a_bucket_is_renumbered() {
-    let (other, source, target, halves) = (engine(), engine(), engine(), SlotRange::split(2));
+    let other = engine();
+    let source = engine();
+    let target = engine();
+    let halves = SlotRange::split(2);
     let limits = BucketLimits { bytes_max: 1 << 20, ..BucketLimits::default() };
     source.set_buckets(&[(16, limits), (17, limits)].into());
     // The keys b and c lie in the first half, and a in the second.
@@ -86,7 +93,10 @@ fn a_flush_affects_only_the_slots_of_its_shard_and_a_bucket_is_renumbered() {
 
 #[test]
 fn a_conflicting_piece_leaves_the_primary_equal_to_its_replicas() {
-    let (list, text, target, replica) = (engine(), engine(), engine(), engine());
+    let list = engine();
+    let text = engine();
+    let target = engine();
+    let replica = engine();
     run(&text, "SET a text");
     ["SET b 1", "RPUSH a element"].iter().for_each(|line| drop(run(&list, line)));
     target.restore(&log_of(&text, ALL_SLOTS[0], &[]), &always).unwrap();
@@ -97,7 +107,8 @@ fn a_conflicting_piece_leaves_the_primary_equal_to_its_replicas() {
 
 #[test]
 fn a_write_beyond_the_maximum_string_length_is_refused() {
-    let (mut builder, target) = (PieceBuilder::new(SlotRange::split(1), BTreeMap::new()), engine());
+    let mut builder = PieceBuilder::new(SlotRange::split(1), BTreeMap::new());
+    let target = engine();
     // A chunk that writes one byte at an offset of 2^54.
     builder.add_chunk(b"\x01\x03\x00\x01\xfe\xff\xff\xff\xff\xff\xff\x1f\x01e").unwrap();
     assert_eq!(target.restore(&builder.take_piece(), &always), Err(BadRecord::Diverged.into()));

@@ -26,14 +26,17 @@ fn ctx() -> Ctx<'static> {
 
 #[test]
 fn bodies_are_replicated_by_records_and_by_full_syncs() {
-    let (primary, copy, synced) = (engine(), engine(), engine());
+    let primary = engine();
+    let copy = engine();
+    let synced = engine();
     assert_eq!(
         primary.change_script_cache(None, CacheChange::Insert { body: BODY, is_pinned: true }, &ctx()),
         ExecOutcome::Replied { after: Seq(1), wrote: true }
     );
     replicate(&primary, &copy);
     assert_eq!(copy.script_caches.body(None, &script_id(BODY)).as_deref(), Some(BODY));
-    let (mut cursor, mut chunk) = (Cursor::start(), Vec::new());
+    let mut cursor = Cursor::start();
+    let mut chunk = Vec::new();
     while !cursor.is_end() {
         chunk.clear();
         cursor = primary.scan_chunk(&cursor, Seq(0), 1000, &mut chunk).unwrap().next;
@@ -47,7 +50,8 @@ fn bodies_are_replicated_by_records_and_by_full_syncs() {
 
 #[test]
 fn a_new_body_is_logged_with_its_first_execution_and_evicts_old_ones() {
-    let (primary, copy) = (engine(), engine());
+    let primary = engine();
+    let copy = engine();
     let evaluate = |engine: &Engine, body: &[u8]| {
         let call = ScriptCall { keys: &[b"k"], new_body: Some(body), access: Access::Write, ..CALL };
         let mut script = |txn: &mut ScriptTxn<'_, '_>, reply: &mut ReplyBuf| {
@@ -88,7 +92,8 @@ fn bodies_count_as_used_memory_and_eval_bodies_share_a_limit() {
 
 #[test]
 fn scripts_in_use_survive_eviction_on_the_primary_and_its_replicas() {
-    let (primary, copy) = (engine(), engine());
+    let primary = engine();
+    let copy = engine();
     let evaluate = |number: u64| {
         let body = format!("return {number}").into_bytes();
         let call = ScriptCall { keys: &[b"k"], new_body: Some(&body), access: Access::Write, ..CALL };
@@ -184,8 +189,8 @@ fn a_command_whose_keys_cannot_be_parsed_returns_its_own_error() {
                 let _wrote = txn.call(lookup(b"incr").unwrap(), &[b"incr", b"n"], &mut ReplyBuf::default());
                 assert_eq!(txn.call(spec, &args, reply), CallOutcome::Replied, "{args:?}");
             };
-            let (call, mut reply) =
-                (ScriptCall { keys: &[b"n"], new_body: None, access: Access::Write, ..CALL }, ReplyBuf::default());
+            let call = ScriptCall { keys: &[b"n"], new_body: None, access: Access::Write, ..CALL };
+            let mut reply = ReplyBuf::default();
             engine.execute_script(&call, &ctx(), &mut script, &mut reply);
             let error = String::from_utf8_lossy(reply.as_bytes());
             assert!(
@@ -253,7 +258,8 @@ fn without_cluster_mode_a_script_that_uses_only_declared_keys_locks_only_their_l
 
 #[test]
 fn without_cluster_mode_a_script_finds_its_declared_keys_in_every_database_after_it_has_written() {
-    let (primary, copy) = (engine_without_cluster_mode(), engine_without_cluster_mode());
+    let primary = engine_without_cluster_mode();
+    let copy = engine_without_cluster_mode();
     let mut script = |txn: &mut ScriptTxn<'_, '_>, reply: &mut ReplyBuf| {
         for (db, line) in [(0, "INCR a"), (0, "COPY a b DB 1"), (1, "RENAME b c"), (1, "MOVE c 0"), (0, "EXISTS a b c")]
         {
@@ -262,7 +268,8 @@ fn without_cluster_mode_a_script_finds_its_declared_keys_in_every_database_after
             assert_eq!(txn.call(lookup(args[0]).unwrap(), &args, reply), CallOutcome::Replied);
         }
     };
-    let (call, mut reply) = (ScriptCall { keys: &[b"a", b"b", b"c"], ..CALL }, ReplyBuf::default());
+    let call = ScriptCall { keys: &[b"a", b"b", b"c"], ..CALL };
+    let mut reply = ReplyBuf::default();
     let executed = primary.execute_script(&call, &ctx(), &mut script, &mut reply);
     assert_eq!(executed, ExecOutcome::Replied { after: Seq(1), wrote: true });
     assert_eq!(reply.take(), b":1\r\n:1\r\n+OK\r\n:1\r\n:2\r\n");
@@ -329,7 +336,8 @@ fn without_cluster_mode_a_script_locks_the_lanes_of_other_keys_when_it_uses_them
             ("c", &["INCR c", "MEMORY STATS"], "abc"),
             ("c", &["INCR c", "FLUSHALL", "INCR b"], "abc"),
         ] {
-            let (primary, copy) = (engine_without_cluster_mode(), engine_without_cluster_mode());
+            let primary = engine_without_cluster_mode();
+            let copy = engine_without_cluster_mode();
             let mut script = |txn: &mut ScriptTxn<'_, '_>, reply: &mut ReplyBuf| {
                 for line in lines {
                     reply.clear();
@@ -351,7 +359,8 @@ fn without_cluster_mode_a_script_locks_the_lanes_of_other_keys_when_it_uses_them
 fn a_transaction_locks_all_lanes_for_its_scripts_only_if_it_is_long_or_may_bring_a_new_body() {
     for (name, len, locked) in [("evalsha", 2, "ab"), ("evalsha", 63, "ab"), ("evalsha", 64, "abc"), ("eval", 2, "abc")]
     {
-        let (primary, copy) = (engine_without_cluster_mode(), engine_without_cluster_mode());
+        let primary = engine_without_cluster_mode();
+        let copy = engine_without_cluster_mode();
         let mut queued = vec![TxnCommand { spec: lookup(b"incr").unwrap(), args: &[b"incr", b"b"] }; len];
         let args = [name.as_bytes(), b"script", b"0"];
         queued[1] = TxnCommand { spec: lookup(args[0]).unwrap(), args: &args };
@@ -372,7 +381,8 @@ fn a_transaction_locks_all_lanes_for_its_scripts_only_if_it_is_long_or_may_bring
 
 /// Runs `work` while another thread's command holds the lane of `b`. That command ends when `work` calls its argument.
 fn while_b_is_locked(engine: &Engine, work: impl FnOnce(&dyn Fn())) {
-    let ((locked, has_locked), (release, is_released)) = (mpsc::channel(), mpsc::channel::<()>());
+    let (locked, has_locked) = mpsc::channel();
+    let (release, is_released) = mpsc::channel::<()>();
     std::thread::scope(|scope| {
         scope.spawn(move || {
             let permit = |_| locked.send(()).is_ok() && is_released.recv().is_ok();
@@ -386,7 +396,8 @@ fn while_b_is_locked(engine: &Engine, work: impl FnOnce(&dyn Fn())) {
 
 #[test]
 fn a_script_that_may_write_waits_for_a_busy_lane_and_the_next_script_starts_with_all_lanes() {
-    let (engine, mut reply) = (engine_without_cluster_mode(), ReplyBuf::default());
+    let engine = engine_without_cluster_mode();
+    let mut reply = ReplyBuf::default();
     while_b_is_locked(&engine, |release| {
         let mut script = |txn: &mut ScriptTxn<'_, '_>, reply: &mut ReplyBuf| {
             call(txn, "INCR a", reply);
@@ -408,7 +419,9 @@ fn a_script_that_may_write_waits_for_a_busy_lane_and_the_next_script_starts_with
 
 #[test]
 fn a_read_only_script_restarts_instead_of_waiting_for_a_busy_lane() {
-    let (engine, mut reply, mut called) = (engine_without_cluster_mode(), ReplyBuf::default(), Vec::new());
+    let engine = engine_without_cluster_mode();
+    let mut reply = ReplyBuf::default();
+    let mut called = Vec::new();
     while_b_is_locked(&engine, |release| {
         let mut script = |txn: &mut ScriptTxn<'_, '_>, reply: &mut ReplyBuf| {
             call(txn, "EXISTS a", reply);
@@ -430,7 +443,8 @@ fn in_cluster_mode_a_script_locks_on_demand_unless_a_slot_is_paused() {
     let mut execute = || engine.execute_script(&COMPUTING, &ctx(), &mut script, &mut ReplyBuf::default());
     assert_eq!(execute(), ExecOutcome::Replied { after: Seq(1), wrote: true });
     assert_eq!(keys_locked_for_last_record(&engine), "ab");
-    let (served, paused) = (SlotRange::new(1, 16_383).unwrap(), SlotRange::new(0, 0).unwrap());
+    let served = SlotRange::new(1, 16_383).unwrap();
+    let paused = SlotRange::new(0, 0).unwrap();
     engine.slots().set(RingEpoch(1), &[served], &[paused]);
     assert_eq!(execute(), ExecOutcome::NotPermitted);
 }
@@ -438,7 +452,8 @@ fn in_cluster_mode_a_script_locks_on_demand_unless_a_slot_is_paused() {
 #[test]
 fn scripts_that_lock_on_demand_are_atomic_beside_commands_on_other_threads() {
     const ROUNDS: u64 = 150;
-    let (primary, copy) = (engine_without_cluster_mode(), engine_without_cluster_mode());
+    let primary = engine_without_cluster_mode();
+    let copy = engine_without_cluster_mode();
     run(&primary, "MSET a 0 b 0 c 0 d 0");
     let transfer = |seed: u64| {
         for round in 0..ROUNDS {

@@ -155,7 +155,8 @@ proptest! {
         meanwhile in prop::collection::vec(step(), 0..120),
     ) {
         // The receiver's tables use a different seed, because only the sender's hash order matters.
-        let (primary, copy) = (engine(), engine_seeded(99));
+        let primary = engine();
+        let copy = engine_seeded(99);
         let mut now = NOW;
         before.iter().for_each(|step| perform(&primary, step, &mut now));
         let mut stream = FullSync::start(&primary, &copy);
@@ -182,7 +183,8 @@ proptest! {
         len in 1usize..60,
         steps in prop::collection::vec((prop::collection::vec(list_change(), 0..4), 0usize..80), 1..60),
     ) {
-        let (primary, copy) = (engine(), engine_seeded(99));
+        let primary = engine();
+        let copy = engine_seeded(99);
         let elements: Vec<String> = (0..len).map(|n| format!("e{}", n % 9)).collect();
         run(&primary, &format!("RPUSH l {}", elements.join(" ")));
         run(&primary, "PEXPIRE l 100000");
@@ -213,7 +215,8 @@ proptest! {
     fn a_stream_that_changes_between_its_chunks_arrives_intact(
         steps in prop::collection::vec((prop::collection::vec(stream_change(), 0..3), 0usize..60), 1..60),
     ) {
-        let (primary, copy) = (engine(), engine_seeded(99));
+        let primary = engine();
+        let copy = engine_seeded(99);
         (0..8).for_each(|_| drop(run(&primary, "XADD s 0-* f v")));
         for n in 0..9 {
             run(&primary, &format!("XGROUP CREATE s g{} 0", n / 3));
@@ -221,7 +224,8 @@ proptest! {
         }
         run(&primary, "PEXPIRE s 100000");
         run(&primary, "COPY s {s}2");
-        let (mut stream, slot) = (FullSync::start(&primary, &copy), Slot::of_key(b"s"));
+        let mut stream = FullSync::start(&primary, &copy);
+        let slot = Slot::of_key(b"s");
         stream.cursor.slot = slot;
         let mut steps = steps.into_iter();
         while stream.cursor.slot == slot {
@@ -234,7 +238,8 @@ proptest! {
 
     #[test]
     fn a_copy_that_applies_the_log_is_identical_after_every_record(steps in prop::collection::vec(step(), 0..80)) {
-        let (primary, copy) = (engine(), engine_seeded(99));
+        let primary = engine();
+        let copy = engine_seeded(99);
         let mut now = NOW;
         for step in &steps {
             perform(&primary, step, &mut now);
@@ -247,13 +252,15 @@ proptest! {
 
 #[test]
 fn a_large_hash_is_sent_in_chunks() {
-    let (primary, copy) = (engine(), engine_seeded(5));
+    let primary = engine();
+    let copy = engine_seeded(5);
     for n in 0..1000 {
         run(&primary, &format!("HSET big field-{n} value-{n}"));
     }
     run(&primary, "PEXPIRE big 100000");
     let mut stream = FullSync::start(&primary, &copy);
-    let (mut pieces, mut n) = (0, 0);
+    let mut pieces = 0;
+    let mut n = 0;
     while !stream.cursor.is_end() {
         stream.send_chunk(&primary, &copy, 1000);
         if stream.cursor.in_value.element > 0 {
@@ -270,7 +277,8 @@ fn a_large_hash_is_sent_in_chunks() {
 
 #[test]
 fn a_large_stream_is_sent_in_chunks_while_it_is_consumed() {
-    let (primary, copy) = (engine(), engine_seeded(5));
+    let primary = engine();
+    let copy = engine_seeded(5);
     for ms in 1..1000 {
         run(&primary, &format!("XADD big {ms}-1 field value-{ms}"));
     }
@@ -278,7 +286,8 @@ fn a_large_stream_is_sent_in_chunks_while_it_is_consumed() {
     run(&primary, "XREADGROUP GROUP g c COUNT 300 STREAMS big >");
     run(&primary, "PEXPIRE big 100000");
     let mut stream = FullSync::start(&primary, &copy);
-    let (mut pieces, mut ms) = (0, 1);
+    let mut pieces = 0;
+    let mut ms = 1;
     while !stream.cursor.is_end() {
         stream.send_chunk(&primary, &copy, 1000);
         if stream.cursor.in_value.stream.is_some() {
@@ -297,7 +306,8 @@ fn a_large_stream_is_sent_in_chunks_while_it_is_consumed() {
 
 #[test]
 fn same_millisecond_entries_groups_consumers_and_pending_entries_are_sent_in_bounded_chunks() {
-    let (primary, copy) = (engine(), engine_seeded(5));
+    let primary = engine();
+    let copy = engine_seeded(5);
     for n in 1..500 {
         run(&primary, &format!("XADD big 0-{n} field value"));
         run(&primary, &format!("XGROUP CREATE big g{n} 0"));
@@ -316,11 +326,13 @@ fn same_millisecond_entries_groups_consumers_and_pending_entries_are_sent_in_bou
 #[test]
 fn an_empty_stream_that_replaces_a_partly_sent_one_arrives() {
     for (chunks, expiry) in (1..8).flat_map(|chunks| [(chunks, "PERSIST s"), (chunks, "PEXPIRE s 100000")]) {
-        let (primary, copy) = (engine(), engine_seeded(5));
+        let primary = engine();
+        let copy = engine_seeded(5);
         for line in ["XADD s 1 f v", "XADD s 2 f v", "XGROUP CREATE s g 0", "XREADGROUP GROUP g c STREAMS s >"] {
             run(&primary, line);
         }
-        let (mut stream, slot) = (FullSync::start(&primary, &copy), Slot::of_key(b"s"));
+        let mut stream = FullSync::start(&primary, &copy);
+        let slot = Slot::of_key(b"s");
         stream.cursor.slot = slot;
         (0..chunks).for_each(|_| stream.send_chunk(&primary, &copy, 0));
         for line in ["DEL s", "XGROUP CREATE s z $ MKSTREAM", "XGROUP DESTROY s z", expiry] {
@@ -333,7 +345,8 @@ fn an_empty_stream_that_replaces_a_partly_sent_one_arrives() {
 
 #[test]
 fn a_large_list_is_sent_in_chunks_while_its_head_is_popped() {
-    let (primary, copy) = (engine(), engine_seeded(5));
+    let primary = engine();
+    let copy = engine_seeded(5);
     for n in 0..1000 {
         run(&primary, &format!("RPUSH big element-{n}"));
     }
@@ -357,7 +370,8 @@ fn a_large_list_is_sent_in_chunks_while_its_head_is_popped() {
 
 #[test]
 fn a_queue_in_use_arrives_intact() {
-    let (primary, copy) = (engine(), engine_seeded(5));
+    let primary = engine();
+    let copy = engine_seeded(5);
     for n in 0..20_000 {
         run(&primary, &format!("RPUSH queue job-{n}"));
     }
@@ -379,7 +393,8 @@ fn a_queue_in_use_arrives_intact() {
             }
             panic!("the scan did not end");
         });
-        let (mut stream, mut pieces) = (FullSync::start(primary, &copy), 0);
+        let mut stream = FullSync::start(primary, &copy);
+        let mut pieces = 0;
         while !stream.cursor.is_end() {
             stream.send_chunk(primary, &copy, 4000);
             if stream.cursor.in_value.index > 0 {
@@ -416,7 +431,8 @@ fn a_scan_does_not_wait_for_a_running_command() {
 
 #[test]
 fn applying_a_chunk_twice_changes_nothing() {
-    let (primary, copy) = (engine(), engine());
+    let primary = engine();
+    let copy = engine();
     for line in [
         "SET s v EX 100",
         "XADD x 1-1 f v",
@@ -428,7 +444,8 @@ fn applying_a_chunk_twice_changes_nothing() {
     ] {
         run(&primary, line);
     }
-    let (mut cursor, mut chunks) = (Cursor::start(), Vec::new());
+    let mut cursor = Cursor::start();
+    let mut chunks = Vec::new();
     while !cursor.is_end() {
         let mut chunk = Vec::new();
         cursor = primary.scan_chunk(&cursor, Seq(0), 1000, &mut chunk).unwrap().next;
@@ -443,7 +460,8 @@ fn applying_a_chunk_twice_changes_nothing() {
 
 #[test]
 fn a_filtered_batch_is_not_replicated_further() {
-    let (primary, copy) = (engine(), engine());
+    let primary = engine();
+    let copy = engine();
     run(&primary, "SET a 1");
     let batch = primary.log().read_after(Seq(0), 1000).unwrap().unwrap();
     copy.apply(&primary.filter(&batch, &mut Cursor::start()).unwrap()).unwrap();
@@ -454,7 +472,8 @@ fn a_filtered_batch_is_not_replicated_further() {
 
 #[test]
 fn invalid_records_are_refused_and_leave_the_log_unchanged() {
-    let (primary, copy) = (engine(), engine());
+    let primary = engine();
+    let copy = engine();
     run(&primary, "HSET h f v");
     run(&primary, "HDEL h f");
     let batch = primary.log().read_after(Seq(0), 1000).unwrap().unwrap();
@@ -480,9 +499,11 @@ fn a_position_carries_the_epoch_in_which_it_was_appended() {
 
 #[test]
 fn records_of_large_values_reach_a_copy_and_count_as_appended() {
-    let (primary, copy) = (engine(), engine());
+    let primary = engine();
+    let copy = engine();
     for (byte, len) in (b'a'..).zip([20_000, 20_000, 10, 100_000, 100_000, 63_000, 17_000, 1_000_000, 10]) {
-        let (before, value) = (primary.log().appended_bytes(), vec![byte; len]);
+        let before = primary.log().appended_bytes();
+        let value = vec![byte; len];
         execute(&primary, &[b"SET".to_vec(), vec![byte], value], NOW, Protocol::Resp2);
         // Writers are paced by this count.
         assert!((len as u64..len as u64 + 20).contains(&(primary.log().appended_bytes() - before)), "{len} bytes");

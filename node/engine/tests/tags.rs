@@ -95,7 +95,8 @@ impl World {
     }
 
     fn perform(&mut self, key: usize, step: &Step) {
-        let (before, db) = (self.keys.get(&key).cloned(), key / 3);
+        let before = self.keys.get(&key).cloned();
+        let db = key / 3;
         match step {
             Step::Set(tags) => {
                 assert_eq!(run_on(&self.primary, key, &format!("SET $ 1 {}", tags_option(tags))), "OK");
@@ -181,7 +182,8 @@ impl World {
         else {
             return;
         };
-        let (key, is_valid) = (*key, *is_valid);
+        let key = *key;
+        let is_valid = *is_valid;
         let is_stored = run_on(&self.primary, key, &format!("SET $ 2 IFTOKEN {token} {}", tags_option(tags))) == "OK";
         let is_allowed = is_valid && flushed_since.is_disjoint(tags);
         // A tag flush is forgotten once every key's latest refill token is newer than the flush. Older tokens may then
@@ -284,7 +286,8 @@ fn a_flush_is_remembered_for_older_tokens_until_memory_is_short_and_then_they_ar
 
 #[test]
 fn a_flush_is_refused_unless_all_its_slots_are_served() {
-    let (engine, halves) = (engine(), SlotRange::split(2));
+    let engine = engine();
+    let halves = SlotRange::split(2);
     engine.slots().set(RingEpoch(2), &halves[..1], &halves[1..]);
     assert_eq!(
         [&halves[..1], &halves[1..], &halves].map(|slots| flush_tag(&engine, 0, slots, "t")),
@@ -300,10 +303,8 @@ fn a_transaction_that_watches_a_flushed_key_fails() {
         let watch = engine.watch(Database::ZERO, b"k", NOW).unwrap();
         flush_tag(&engine, 0, &ALL_SLOTS, tag);
         let queued = [TxnCommand { spec: lookup(b"get").unwrap(), args: &[b"GET", b"k"] }];
-        let (ctx, mut reply) = (
-            Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &always, fetches: None },
-            ReplyBuf::new(Protocol::Resp2),
-        );
+        let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &always, fetches: None };
+        let mut reply = ReplyBuf::new(Protocol::Resp2);
         engine.execute_transaction(&queued, &[watch], &ctx, &mut |_, _| None, &mut reply);
         assert_eq!(reply.as_bytes(), expected.as_bytes());
     }
@@ -311,9 +312,12 @@ fn a_transaction_that_watches_a_flushed_key_fails() {
 
 #[test]
 fn a_partly_sent_collection_does_not_outlive_the_flushed_string_that_replaced_it() {
-    let (primary, copy) = (engine(), engine_seeded(2));
+    let primary = engine();
+    let copy = engine_seeded(2);
     run(&primary, "RPUSH k a b c d e f g h");
-    let (mut cursor, mut sent, mut has_changed) = (Cursor::start(), primary.log().end().seq, false);
+    let mut cursor = Cursor::start();
+    let mut sent = primary.log().end().seq;
+    let mut has_changed = false;
     copy.log().reset(primary.log().end());
     while !cursor.is_end() {
         let mut chunk = Vec::new();

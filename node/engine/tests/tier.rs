@@ -46,7 +46,8 @@ impl Client {
         let args: Vec<Vec<&[u8]>> = owned.iter().map(|words| words.iter().map(Vec::as_slice).collect()).collect();
         let queued: Vec<TxnCommand<'_>> =
             args.iter().map(|args| TxnCommand { spec: lookup(args[0]).unwrap(), args }).collect();
-        let (mut reply, end) = (ReplyBuf::default(), engine.log().end());
+        let mut reply = ReplyBuf::default();
+        let end = engine.log().end();
         let executed = match &queued[..] {
             [TxnCommand { spec, args }] => engine.execute(spec, args, &self.ctx(), &mut reply),
             queued => engine.execute_transaction(queued, &[], &self.ctx(), &mut |_, _| None, &mut reply),
@@ -131,7 +132,8 @@ proptest! {
             0..80,
         ),
     ) {
-        let (plain, copy) = (non_cluster_engine(), engine_seeded(99));
+        let plain = non_cluster_engine();
+        let copy = engine_seeded(99);
         let (tiered, disk, mut client) = with_paused_disk(non_cluster_engine());
         let mut other = Client::new();
         for (lines, ms) in &steps {
@@ -232,7 +234,8 @@ fn a_value_that_cannot_be_read_is_an_error_that_changes_nothing() {
         Seq(1),
         100,
     );
-    let (pending, mut chunk) = (pending.unwrap(), Vec::new());
+    let pending = pending.unwrap();
+    let mut chunk = Vec::new();
     assert!(pending.poll(&Context::from_waker(Waker::noop())).is_pending());
     disk.fail_reads();
     assert_eq!((pending.finish(&mut chunk), chunk.len()), (Err(ScanError::Unreadable(UnreadableValue)), 0));
@@ -241,7 +244,8 @@ fn a_value_that_cannot_be_read_is_an_error_that_changes_nothing() {
 
 #[test]
 fn a_replica_reads_ahead_and_then_applies_without_the_disk() {
-    let (primary, (copy, disk, _)) = (engine(), with_paused_disk(engine()));
+    let primary = engine();
+    let (copy, disk, _) = with_paused_disk(engine());
     ["SET text a", "HSET hash f 1", "SET other a"].iter().for_each(|line| drop(run(&primary, line)));
     replicate(&primary, &copy);
     make_all_cold(&copy);
@@ -256,7 +260,8 @@ fn a_replica_reads_ahead_and_then_applies_without_the_disk() {
 
 #[test]
 fn a_batch_of_short_records_reads_at_most_16_mib_ahead() {
-    let (primary, (copy, disk, _)) = (engine(), with_paused_disk(engine()));
+    let primary = engine();
+    let (copy, disk, _) = with_paused_disk(engine());
     for number in 0..6 {
         run(&primary, &format!("SETRANGE k{number} {} end", 5 * MIB));
         replicate(&primary, &copy);
@@ -270,7 +275,8 @@ fn a_batch_of_short_records_reads_at_most_16_mib_ahead() {
 
 #[test]
 fn a_script_fetches_declared_keys_first_and_other_keys_with_its_lanes_locked() {
-    let (engine, client) = (engine(), Client::new());
+    let engine = engine();
+    let client = Client::new();
     run(&engine, "MSET {t}declared a {t}other b");
     make_all_cold(&engine);
     let call = ScriptCall {
@@ -281,7 +287,8 @@ fn a_script_fetches_declared_keys_first_and_other_keys_with_its_lanes_locked() {
         uses_only_declared_keys: false,
         one_slot: false,
     };
-    let (mut runs, mut reply) = (0, ReplyBuf::default());
+    let mut runs = 0;
+    let mut reply = ReplyBuf::default();
     let mut script = |txn: &mut ScriptTxn<'_, '_>, reply: &mut ReplyBuf| {
         runs += 1;
         txn.call(lookup(b"mget").unwrap(), &[b"mget", b"{t}declared", b"{t}other"], reply);
@@ -296,7 +303,8 @@ fn debug_sees_cold_values() {
     let engine = engine();
     ["SET text a", "HSET hash f 1", "SADD set m", "ZADD zset 1.5 m"].iter().for_each(|line| drop(run(&engine, line)));
     let debug_replies = || {
-        let (client, mut reply) = (Client::new(), ReplyBuf::default());
+        let client = Client::new();
+        let mut reply = ReplyBuf::default();
         engine.debug_digest(&client.ctx(), &mut reply);
         engine.debug_digest_values(&[b"text", b"zset"], &client.ctx(), &mut reply);
         engine.debug_object(b"hash", false, &client.ctx(), &mut reply);
@@ -417,7 +425,8 @@ fn if_cold_keys_fill_the_memory_the_oldest_are_evicted_for_new_keys() {
     for (eviction, lists) in [(AllKeysLru, 0), (AllKeysS3Fifo, 0), (VolatileLru, 460), (VolatileTtl, 460)] {
         let engine = Engine::new(EngineConfig { maxmemory_bytes: MIB, eviction, ..EngineConfig::default() });
         Disk::attach(&engine, u64::MAX);
-        let (mut client, key) = (Client::new(), |number: usize| format!("{number:0400}"));
+        let mut client = Client::new();
+        let key = |number: usize| format!("{number:0400}");
         fill(&engine, &client, 0..lists, |number| format!("RPUSH l{number} {}", text(number)));
         for first in (0..3_000).step_by(200) {
             client.now.0 += 1_000;

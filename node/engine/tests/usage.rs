@@ -40,7 +40,9 @@ fn drain(engine: &Engine, cursor: &mut HintCursor, now: UnixMs) -> Vec<Vec<u8>> 
 #[test]
 fn hot_keys_survive_eviction_after_a_slot_migration() {
     for eviction in POLICIES {
-        let (source, target, slots) = (filled(member(1, eviction)), member(2, eviction), ALL_SLOTS[0]);
+        let source = filled(member(1, eviction));
+        let target = member(2, eviction);
+        let slots = ALL_SLOTS[0];
         read_hot_keys(&source);
         let position = source.log().end();
         let import = Import { slots, started_in: STARTED, from: ShardId(0), position, slots_done: 0, ring: STARTED };
@@ -64,7 +66,8 @@ fn hot_keys_survive_eviction_on_a_spare_with_another_policy_and_clock() {
         if (from, to) == (Eviction::AllKeysS3Fifo, Eviction::AllKeysLru) {
             continue;
         }
-        let (primary, spare) = (filled(member(1, from)), engine_seeded(2));
+        let primary = filled(member(1, from));
+        let spare = engine_seeded(2);
         read_hot_keys(&primary);
         spare.set_maxmemory(0, to);
         spare.set_now(spare_now);
@@ -76,12 +79,16 @@ fn hot_keys_survive_eviction_on_a_spare_with_another_policy_and_clock() {
 #[test]
 fn reads_at_a_replica_reach_the_primary_and_through_it_the_other_replica() {
     for eviction in POLICIES {
-        let (primary, reader, other) = (filled(member(1, eviction)), member(2, eviction), member(3, eviction));
-        let (mut from_primary, mut from_reader) = (HintCursor::default(), HintCursor::default());
+        let primary = filled(member(1, eviction));
+        let reader = member(2, eviction);
+        let other = member(3, eviction);
+        let mut from_primary = HintCursor::default();
+        let mut from_reader = HintCursor::default();
         [&reader, &other].into_iter().for_each(|replica| replicate(&primary, replica));
         drain(&primary, &mut from_primary, NOW);
         drain(&reader, &mut from_reader, NOW);
-        let (end, now) = (primary.log().end(), UnixMs(LATER.0 + 100));
+        let end = primary.log().end();
+        let now = UnixMs(LATER.0 + 100);
         read_hot_keys(&reader);
         drain(&reader, &mut from_reader, now).iter().for_each(|hints| primary.apply_replica_hints(hints, now));
         drain(&primary, &mut from_primary, now).iter().for_each(|hints| other.apply_primary_hints(hints, now));
@@ -93,9 +100,12 @@ fn reads_at_a_replica_reach_the_primary_and_through_it_the_other_replica() {
 #[test]
 fn under_a_flood_of_reads_hints_stay_within_their_budget_and_still_reach_every_key() {
     const SECONDS: u64 = 5;
-    let (primary, replica) = (filled(member(1, Eviction::AllKeysLru)), member(2, Eviction::AllKeysLru));
+    let primary = filled(member(1, Eviction::AllKeysLru));
+    let replica = member(2, Eviction::AllKeysLru);
     replicate(&primary, &replica);
-    let (mut cursor, mut bytes, mut now) = (HintCursor::default(), 0, LATER);
+    let mut cursor = HintCursor::default();
+    let mut bytes = 0;
+    let mut now = LATER;
     drain(&primary, &mut cursor, now);
     // Without a budget, these reads would give 3 MB of hints.
     while now.0 < LATER.0 + SECONDS * 1_000 {
@@ -113,7 +123,8 @@ fn under_a_flood_of_reads_hints_stay_within_their_budget_and_still_reach_every_k
 
 #[test]
 fn damaged_hints_change_no_data() {
-    let (primary, replica) = (filled(member(1, Eviction::AllKeysLru)), member(2, Eviction::AllKeysLru));
+    let primary = filled(member(1, Eviction::AllKeysLru));
+    let replica = member(2, Eviction::AllKeysLru);
     replicate(&primary, &replica);
     let deletion = b"\x01\x04\0\x02k1";
     for hints in [&deletion[..], b"", b"\x09", b"\x01\x18\0\x02k1\0"] {
@@ -125,8 +136,10 @@ fn damaged_hints_change_no_data() {
 
 #[test]
 fn s3fifo_repeats_the_hints_of_keys_that_stay_hot() {
-    let (primary, replica) = (filled(member(1, Eviction::AllKeysS3Fifo)), member(2, Eviction::AllKeysS3Fifo));
-    let (mut cursor, now) = (HintCursor::default(), UnixMs(LATER.0 + 100));
+    let primary = filled(member(1, Eviction::AllKeysS3Fifo));
+    let replica = member(2, Eviction::AllKeysS3Fifo);
+    let mut cursor = HintCursor::default();
+    let now = UnixMs(LATER.0 + 100);
     replicate(&primary, &replica);
     // No replication stream has requested hints yet, so the hints for these reads are lost.
     read_hot_keys(&primary);
@@ -138,8 +151,10 @@ fn s3fifo_repeats_the_hints_of_keys_that_stay_hot() {
 
 #[test]
 fn a_write_counts_as_use_on_every_copy_but_a_field_expiry_does_not() {
-    let (primary, replica) = (member(1, Eviction::AllKeysLru), member(2, Eviction::AllKeysLru));
-    let (mut cursor, now) = (HintCursor::default(), UnixMs(LATER.0 + 100));
+    let primary = member(1, Eviction::AllKeysLru);
+    let replica = member(2, Eviction::AllKeysLru);
+    let mut cursor = HintCursor::default();
+    let now = UnixMs(LATER.0 + 100);
     ["SET a 1", "SET b 1", "HSET c f 1 g 2", "HEXPIRE c 5 FIELDS 1 f"].into_iter().for_each(|it| _ = run(&primary, it));
     replicate(&primary, &replica);
     drain(&primary, &mut cursor, LATER);

@@ -36,7 +36,8 @@ impl ReplayError {
 pub fn compile(code: &[u8]) -> Result<Library, ReplayError> {
     ringmaster_script::compile_library(code).map_err(|why| {
         let first_line: Vec<u8> = code.iter().copied().take(100).take_while(|byte| *byte != b'\n').collect();
-        let (library, why) = (first_line.escape_ascii(), why.escape_debug());
+        let library = first_line.escape_ascii();
+        let why = why.escape_debug();
         let message =
             format!("the function library \"{library}\" cannot be loaded ({why}): change or delete it at the source");
         ReplayError::new("UnsupportedLibrary", message)

@@ -28,7 +28,8 @@ pub fn part_names(manifest: &[u8]) -> Option<Vec<String>> {
 #[must_use]
 pub fn split_words(line: &[u8]) -> Option<Vec<Vec<u8>>> {
     // The space keeps a line that starts with `*` from being read as an array.
-    let (mut parser, line) = (RequestParser::new(), [b" ", line, b"\n"].concat());
+    let mut parser = RequestParser::new();
+    let line = [b" ", line, b"\n"].concat();
     let is_whole =
         parser.advance(&line, &ParseLimits::AUTHENTICATED).ok()? == ParseStatus::Complete { consumed: line.len() };
     is_whole.then(|| parser.args(&line).map(<[u8]>::to_vec).collect())

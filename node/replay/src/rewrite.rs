@@ -120,7 +120,8 @@ fn split<'a>(name: &str, args: &[&'a [u8]], keys: usize) -> Option<Vec<Vec<&'a [
 /// Removes the LIMIT from XADD and XTRIM. Servers replicate `MAXLEN ~ 5 LIMIT 10` with `=` and the resulting length,
 /// and their replicas ignore the limit.
 fn without_trim_limit<'a>(name: &str, args: &[&'a [u8]]) -> Vec<&'a [u8]> {
-    let (mut args, mut at) = (args.to_vec(), 2);
+    let mut args = args.to_vec();
+    let mut at = 2;
     while matches!(name, "xadd" | "xtrim")
         && let Some([word, next, ..]) = args.get(at..)
     {

@@ -57,7 +57,8 @@ mod tests {
 
     #[test]
     fn the_timeout_grows_with_the_gaps_and_decays() {
-        let (ms, at) = (Duration::from_millis, |s| Mono::ZERO.plus(Duration::from_secs(s)));
+        let ms = Duration::from_millis;
+        let at = |s| Mono::ZERO.plus(Duration::from_secs(s));
         let mut gaps = Gaps::default();
         gaps.record(ms(100), at(1));
         assert_eq!(gaps.timeout(ms(500), at(1)), ms(500), "as always");

@@ -345,7 +345,8 @@ impl Gate {
             read_until,
             acks: _,
         } = *state;
-        let (role, before) = (PackedRole::of(state), PackedRole(self.role.load(Ordering::Relaxed)));
+        let role = PackedRole::of(state);
+        let before = PackedRole(self.role.load(Ordering::Relaxed));
         if role != before {
             // Readers compare the role before and after their loads, so they never combine a new value with the old
             // role.
@@ -550,7 +551,8 @@ mod tests {
     #[test]
     fn a_frozen_primary_parks_commands_and_answers_what_is_committed() {
         let gate = gate(primary());
-        let (write, read) = (gate.ticket(Access::Write), gate.ticket(Access::Read));
+        let write = gate.ticket(Access::Write);
+        let read = gate.ticket(Access::Read);
         assert!(gate.publish(&GateState { phase: Phase::Frozen, ..primary() }));
         assert_eq!(gate.may_execute(Access::Write, NOW), Admission::Park);
         for ticket in [write, read] {
@@ -575,7 +577,8 @@ mod tests {
     #[test]
     fn a_leased_read_is_answered_like_a_write_and_an_unleased_read_runs_again() {
         let gate = gate(primary());
-        let (mut leased, mut late) = (gate.ticket(Access::Read), gate.ticket(Access::Read));
+        let mut leased = gate.ticket(Access::Read);
+        let mut late = gate.ticket(Access::Read);
         gate.snapshot(NOW).record_lease(&mut leased);
         gate.snapshot(LEASED).record_lease(&mut late);
         let replica =
@@ -591,7 +594,8 @@ mod tests {
     #[test]
     fn a_retired_member_answers_surviving_writes_and_closes_the_other_connections() {
         let gate = gate(primary());
-        let (write, read) = (gate.ticket(Access::Write), gate.ticket(Access::Read));
+        let write = gate.ticket(Access::Write);
+        let read = gate.ticket(Access::Read);
         assert!(gate.publish(&GateState { phase: Phase::Retired, replica_mark: Seq(11), ..GateState::default() }));
         assert_eq!(gate.answer(&write, Seq(11), NOW), Answer::Send);
         assert_eq!(gate.answer(&write, Seq(12), NOW), Answer::Close);
@@ -601,7 +605,8 @@ mod tests {
     #[test]
     fn a_write_whose_data_was_discarded_closes_its_connection_and_a_read_runs_again() {
         let gate = gate(primary());
-        let (write, read) = (gate.ticket(Access::Write), gate.ticket(Access::Read));
+        let write = gate.ticket(Access::Write);
+        let read = gate.ticket(Access::Read);
         // The role is unchanged, but the data was discarded, so new sequence numbers are unrelated to old ones.
         assert!(gate.publish(&GateState { lineage: 1, ..primary() }));
         assert_eq!(gate.answer(&write, Seq(1), NOW), Answer::Close);
@@ -612,7 +617,8 @@ mod tests {
     #[test]
     fn a_read_of_an_earlier_epoch_runs_again_even_if_this_member_serves_again() {
         let gate = gate(primary());
-        let (write, read) = (gate.ticket(Access::Write), gate.ticket(Access::Read));
+        let write = gate.ticket(Access::Write);
+        let read = gate.ticket(Access::Read);
         assert!(gate.publish(&GateState { epoch: ShardEpoch(5), ..primary() }));
         assert_eq!(gate.answer(&read, Seq(1), NOW), Answer::Rerun);
         assert_eq!(gate.answer(&write, Seq(1), NOW), Answer::Send, "its effect is in the log that is served");

@@ -327,7 +327,8 @@ fn choose_successor(
         shard.in_sync.iter().map(|(member, boot)| Holder { member: *member, boot: *boot }).collect();
     let without_replica = || {
         let is_alive = |disk: &EligibleDisk| watch.position(disk.holder, now, timeouts).is_some();
-        let (waited, policy) = (watch.wait_times(id, now), ring.on_data_loss(id));
+        let waited = watch.wait_times(id, now);
+        let policy = ring.on_data_loss(id);
         let mut plan = plan_recovery(ring, id, is_alive, waited);
         if matches!(plan, RecoveryPlan::Lost) && policy == OnDataLoss::ResumeStale {
             // The value may have been chosen long after the loss, just as the offered copy missed a probe.

@@ -231,7 +231,8 @@ impl MemberCore {
         self.discount_pause(now);
         self.expire_read_leases(now);
         // The two inputs of every write are followed by another one, which takes the steps that they allow.
-        let (mut after, mut is_followed) = (AfterPublish::default(), false);
+        let mut after = AfterPublish::default();
+        let mut is_followed = false;
         match input {
             Input::Ring(ring) => self.on_ring(ring, now),
             Input::Tick => {}

@@ -138,8 +138,10 @@ impl Model {
 
     /// Adds the possible steps of the primary and its replica.
     fn serve(&self, state: &State, steps: &mut Steps) {
-        let (p, r) = (state.primary, 1 - state.primary);
-        let (primary, replica) = (state.members[p], state.members[r]);
+        let p = state.primary;
+        let r = 1 - state.primary;
+        let primary = state.members[p];
+        let replica = state.members[r];
         let mut step = |name, change: &dyn Fn(&mut State)| {
             let mut next = *state;
             change(&mut next);

@@ -41,7 +41,8 @@ impl Leader {
     /// Requests a lease as `holder` and confirms the quorum. Returns `(granted, prev_over)`.
     fn lease(&mut self, holder: Holder, ms: u64) -> (bool, bool) {
         let epoch = self.ring.shards[&SHARD].epoch;
-        let (route, ask) = (RouteId(ms), AskId(ms));
+        let route = RouteId(ms);
+        let ask = AskId(ms);
         let out = self.handle(LeadInput::LeaseAsk { route, ask, shard: SHARD, epoch, holder }, ms);
         let round =
             out.iter().find_map(|o| if let LeadOutput::ConfirmQuorum { round } = o { Some(*round) } else { None });
@@ -98,7 +99,8 @@ fn a_lease_needs_a_quorum_round_that_began_after_the_request() {
     };
     let out = leader.handle(ask(1), 1_000);
     let [LeadOutput::ConfirmQuorum { round }, ..] = out.as_slice() else { panic!("{out:?}") };
-    let (round, out) = (*round, leader.handle(ask(2), 1_001));
+    let round = *round;
+    let out = leader.handle(ask(2), 1_001);
     assert!(!out.iter().any(|o| matches!(o, LeadOutput::ConfirmQuorum { .. })), "one confirmation at a time");
     let out = leader.handle(LeadInput::QuorumConfirmed { round }, 1_002);
     let answered: Vec<_> = out.iter().filter(|o| matches!(o, LeadOutput::Answer { granted: true, .. })).collect();

@@ -521,7 +521,8 @@ fn the_final_log_includes_unreported_records_but_no_partial_full_sync() {
         (member, stream)
     };
     let (mut replica, stream) = follow(held(4), &ring, StreamStart::After(Seq(4)));
-    let (epoch, committed) = (ShardEpoch(1), Seq(0));
+    let epoch = ShardEpoch(1);
+    let committed = Seq(0);
     replica.handle(Input::Records { stream, epoch, entry_epoch: epoch, first: Seq(5), last: Seq(6), committed });
     assert_eq!(replica.core.into_held(Seq(6)), Some(held(6)));
     let (member, _) = primary(1);

@@ -356,7 +356,8 @@ fn the_members_of_a_dissolved_shard_discard_their_data_and_still_reply() {
 fn a_member_reports_its_termination_before_its_shard_exists() {
     let ring = moving();
     let third = ring.next_shard();
-    let (if_next_serial, template) = (ring.next_serial, String::new());
+    let if_next_serial = ring.next_serial;
+    let template = String::new();
     let reserve = ReserveMember { if_next_serial, shard: Some(third), template, replaces: None, reason: None };
     let announced =
         crate::common::announced(&after(&ring, &Command::ReserveMember(reserve)), first(4), FeatureLevel::SUPPORTED.0);

@@ -34,7 +34,9 @@ fn primary_of(ring: &Arc<Ring>) -> Member {
 }
 
 pub fn ask(primary: &mut Member, replica: u32, stream: u64) -> Option<ReadLease> {
-    let (stream, from, log_end) = (StreamId(stream), first(replica), Seq(0));
+    let stream = StreamId(stream);
+    let from = first(replica);
+    let log_end = Seq(0);
     let out = primary.handle(Input::ReadLeaseAsked { stream, from, asked_at: Mono(7), log_end });
     out.iter().find_map(|output| if let Output::SendReadLease { lease, .. } = output { Some(*lease) } else { None })
 }
@@ -76,14 +78,16 @@ fn a_replica_asks_only_while_it_has_readers_and_all_members_know_the_frame() {
 #[test]
 fn a_read_lease_runs_from_the_request_and_needs_the_ring_and_the_log_that_it_names() {
     let ring = current_ring(2);
-    let ((mut replica, stream), newer) = (replica_of(&ring), edited(&ring, |_| {}));
+    let (mut replica, stream) = replica_of(&ring);
+    let newer = edited(&ring, |_| {});
     replica.handle(Input::ReadLease { stream, lease: lease_at(950, &newer, 0) });
     assert_eq!(replica.gate().read_until, Mono::ZERO);
     replica.learn(&newer);
     assert_eq!(replica.gate().read_until, Mono(1_149_800_000), "200 ms, less the drift");
 
     replica.handle(Input::ReadLease { stream, lease: lease_at(1_000, &newer, 1) });
-    let (first, last) = (Seq(1), Seq(1));
+    let first = Seq(1);
+    let last = Seq(1);
     replica.handle(Input::Records { stream, epoch: EPOCH, entry_epoch: EPOCH, first, last, committed: Seq(0) });
     assert_eq!(replica.gate().read_until, Mono(1_149_800_000));
     replica.handle(Input::Applied { last: at(1, 1) });

@@ -47,7 +47,8 @@ pub enum Scope {
 impl Message {
     #[must_use]
     pub fn new(scope: Scope, channel: &[u8], payload: &[u8]) -> Self {
-        let (channel, payload) = (channel.to_vec(), payload.to_vec());
+        let channel = channel.to_vec();
+        let payload = payload.to_vec();
         Self { scope, channel, payload, bucket: None, leaves_shard: false, number: None, epoch: None }
     }
 
@@ -91,7 +92,8 @@ impl Bus {
     #[must_use]
     pub fn new() -> (Self, Outgoing) {
         let (outgoing, queued) = mpsc::channel(QUEUE_MAX);
-        let (waiting, dropped) = (QueuedBytes::default(), Arc::<AtomicU64>::default());
+        let waiting = QueuedBytes::default();
+        let dropped = Arc::<AtomicU64>::default();
         let sent = Arc::<AtomicU64>::default();
         let bus = Self { outgoing, waiting: waiting.clone(), dropped: Arc::clone(&dropped), sent: Arc::clone(&sent) };
         (bus, Outgoing { queued, waiting, dropped, sent })

@@ -40,10 +40,13 @@ pub fn ring_with_slot_migration(mine: ShardId) -> Ring {
 /// Forms a ring with one shard for each of `primaries`, numbered from 0.
 fn form(primaries: &[Holder], settings: Settings) -> Ring {
     let founder = |(shard, holder): (u16, &Holder)| {
-        let (voter, address) = (VoterId(holder.member.0.into()), address(1));
+        let voter = VoterId(holder.member.0.into());
+        let address = address(1);
         let feature_level = FeatureLevel::SUPPORTED;
         let presence = Presence { boot: holder.boot, voter, address, feature_level, pod: None, disk: None };
-        let (shard, template, placement) = (Some(ShardId(shard)), String::new(), Placement::default());
+        let shard = Some(ShardId(shard));
+        let template = String::new();
+        let placement = Placement::default();
         (holder.member, FoundingMember { shard, template, placement, presence })
     };
     let count = u16::try_from(primaries.len()).unwrap();

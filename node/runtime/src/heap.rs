@@ -208,7 +208,8 @@ mod tests {
 
     #[test]
     fn a_round_outlasts_its_timeout_while_a_thread_is_collecting() {
-        let (collectors, has_finished) = (Collectors::default(), AtomicBool::new(false));
+        let collectors = Collectors::default();
+        let has_finished = AtomicBool::new(false);
         let (has_begun, begun) = std::sync::mpsc::channel();
         thread::scope(|scope| {
             scope.spawn(|| {

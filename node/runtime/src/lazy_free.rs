@@ -57,7 +57,8 @@ impl LazyFree {
     }
 
     fn new() -> (Self, Backlog) {
-        let ((queue, receiver), bytes) = (channel(), Arc::<AtomicU64>::default());
+        let (queue, receiver) = channel();
+        let bytes = Arc::<AtomicU64>::default();
         (Self { queue, bytes: Arc::clone(&bytes) }, Backlog { queue: receiver, bytes })
     }
 
@@ -217,7 +218,8 @@ mod tests {
     }
 
     fn flushed() -> GarbageBatch {
-        let (engine, value) = (Engine::new(EngineConfig::default()), "v".repeat(100));
+        let engine = Engine::new(EngineConfig::default());
+        let value = "v".repeat(100);
         (0..KEYS).for_each(|key| run(&engine, &format!("SET {key} {value}")));
         run(&engine, "FLUSHALL");
         engine.lanes.take_garbage()
@@ -265,7 +267,8 @@ mod tests {
     fn flushed_data_frees_one_page_after_the_other() {
         // The first size is stored inside its entry, and the second in an allocation of its own.
         for (value_bytes, cell_bytes) in [(1_000, 1_024), (3_000, 3_072)] {
-            let (engine, value) = (Engine::new(EngineConfig::default()), "v".repeat(value_bytes));
+            let engine = Engine::new(EngineConfig::default());
+            let value = "v".repeat(value_bytes);
             (0..(64 << 20) / cell_bytes).for_each(|key| run(&engine, &format!("SET {key} {value}")));
             run(&engine, "FLUSHALL");
             let mut dropped = engine.lanes.take_garbage();

@@ -272,8 +272,10 @@ mod tests {
             tokio::spawn(host());
             let listener = TcpListener::bind("127.0.0.1:0").unwrap();
             let port = listener.local_addr().unwrap().port();
-            let (wake, cancel) = (Arc::<Notify>::default(), Arc::<Notify>::default());
-            let (woken, cancelled) = (Arc::clone(&wake), Arc::clone(&cancel));
+            let wake = Arc::<Notify>::default();
+            let cancel = Arc::<Notify>::default();
+            let woken = Arc::clone(&wake);
+            let cancelled = Arc::clone(&cancel);
             let home = std::thread::spawn(move || at_home(port, woken, cancelled));
             let fixture = Self { peer: listener.accept().unwrap().0, wake, cancel, home };
             fixture.peer.set_read_timeout(Some(TIMEOUT)).unwrap();

@@ -123,7 +123,8 @@ impl TimeHistogram {
     /// The cumulative distribution, scaled to `calls`: for each non-empty bucket, its bound in µs and the number of
     /// calls within that bound.
     pub fn cumulative(&self, calls: u64) -> impl Iterator<Item = (u64, u64)> {
-        let (sum, mut seen) = (u128::from(self.sum().max(1)), 0);
+        let sum = u128::from(self.sum().max(1));
+        let mut seen = 0;
         self.0.into_iter().enumerate().filter(|(_, count)| *count > 0).map(move |(bucket, count)| {
             seen += count;
             let within = u128::from(seen) * u128::from(calls) / sum;

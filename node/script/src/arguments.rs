@@ -220,7 +220,8 @@ unsafe extern "C-unwind" fn enter<T>(lua: *mut ffi::lua_State) -> c_int {
         // dropped before the error is raised.
         unsafe {
             let entry = &*ffi::lua_touserdata(lua, ffi::lua_upvalueindex(1)).cast::<Entry<T>>();
-            let (state, args) = (&*entry.state, Arguments { lua, len: ffi::lua_gettop(lua) as usize });
+            let state = &*entry.state;
+            let args = Arguments { lua, len: ffi::lua_gettop(lua) as usize };
             let results = Builder::new(lua, WorkMeter::new(state));
             let mut call = Call { args, results, state, settings: &*entry.settings };
             let result = (entry.function)(&mut call);

@@ -140,7 +140,8 @@ unsafe extern "C-unwind" fn caught(lua: *mut ffi::lua_State) -> c_int {
 unsafe extern "C-unwind" fn plain(lua: *mut ffi::lua_State) -> c_int {
     // SAFETY: as in `pcall`. The text stays on the stack until it is copied, and `raise` wrote the userdata (2).
     unsafe {
-        let (kind, top) = (ffi::lua_type(lua, -1), ffi::lua_gettop(lua));
+        let kind = ffi::lua_type(lua, -1);
+        let top = ffi::lua_gettop(lua);
         if kind != ffi::LUA_TUSERDATA && kind != ffi::LUA_TLIGHTUSERDATA {
             return 1;
         }

@@ -90,13 +90,15 @@ fn new(call: &mut Call<'_, Settings>) -> JsonResult<()> {
 }
 
 fn encode_argument(call: &mut Call<'_, Settings>) -> JsonResult<()> {
-    let (settings, (args, results, mut out)) = (call.settings.get(), call.with_buffer());
+    let settings = call.settings.get();
+    let (args, results, mut out) = call.with_buffer();
     encode(sole_argument(args)?, &settings, 0, &mut out)?;
     results.text(&out)
 }
 
 fn decode_argument(call: &mut Call<'_, Settings>) -> JsonResult<()> {
-    let (settings, (args, results, mut buffer)) = (call.settings.get(), call.with_buffer());
+    let settings = call.settings.get();
+    let (args, results, mut buffer) = call.with_buffer();
     sole_argument(args)?;
     let invalid_numbers = settings.decode_invalid_numbers == Switch::On;
     json_parser::parse(results, &mut buffer, args.string(1)?, settings.decode_depth_max.min(DEPTH_MAX), invalid_numbers)
@@ -230,7 +232,8 @@ fn encode_table(table: values::Table<'_>, settings: &Settings, depth: usize, out
 /// Returns the length of a table that is encoded as an array, or `None` for an object. An empty table is an object.
 fn array_len(table: values::Table<'_>, settings: &Settings) -> JsonResult<Option<i32>> {
     // An index that does not fit in a C `int` makes the table an object.
-    let (mut max, mut items) = (0i32, 0usize);
+    let mut max = 0i32;
+    let mut items = 0usize;
     let has_only_indexes = table.all_keys(|key| {
         let Item::Number(at) = key else { return false };
         if at > f64::from(max) {
@@ -320,7 +323,8 @@ mod tests {
         let mut bits = 1u64;
         for round in 0..3_000 {
             bits = bits.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-            let (whole, power) = ((bits as i64 >> (round % 64)) as f64, 10f64.powi(round % 25 - 7));
+            let whole = (bits as i64 >> (round % 64)) as f64;
+            let power = 10f64.powi(round % 25 - 7);
             let precision = (bits >> 40) as usize % 17 + 1;
             let numbers = [f64::from_bits(bits), whole, whole / power, power, power - 1.0, power * -0.999_999, -0.0];
             for number in numbers.into_iter().filter(|number| number.is_finite()) {

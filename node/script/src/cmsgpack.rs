@@ -95,7 +95,8 @@ fn pack(value: Item<'_>, depth: usize, out: &mut Output<'_>) -> MsgpackResult<()
 fn pack_table(table: values::Table<'_>, depth: usize, out: &mut Output<'_>) -> MsgpackResult<()> {
     // The table is an array without holes if every key is an integer from 1 to `len`. Lua's length operator is
     // unreliable for tables with holes.
-    let (mut len, mut key_max) = (0, 0.0f64);
+    let mut len = 0;
+    let mut key_max = 0.0f64;
     table.all_keys(|key| {
         len += 1;
         key_max = match key {

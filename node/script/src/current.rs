@@ -78,7 +78,8 @@ mod tests {
 
     #[test]
     fn a_host_is_available_only_during_its_run_and_to_one_caller_at_a_time() {
-        let (current, mut host) = (CurrentHost::default(), CountingHost::default());
+        let current = CurrentHost::default();
+        let mut host = CountingHost::default();
         assert!(current.with_host(|_| ()).is_none());
         current.scope(&mut host, || {
             let mut reply = ReplyBuf::default();

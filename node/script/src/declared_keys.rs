@@ -78,7 +78,8 @@ impl<'a> Analyzer<'a> {
     /// Returns whether the variable that ends before token `end` may be the target of an assignment: `a = …`,
     /// `a, b.c = …` or `for a, b in …`.
     fn may_be_assigned(&self, end: usize) -> bool {
-        let (mut depth, mut expects_name) = (0_usize, false);
+        let mut depth = 0_usize;
+        let mut expects_name = false;
         for token in self.tokens.get(end..).unwrap_or_default() {
             match token {
                 Token::Symbol(b"(" | b"[" | b"{") => depth = depth.saturating_add(1),
@@ -146,7 +147,9 @@ impl<'a> Analyzer<'a> {
         if !self.is_symbol(open, b"(") {
             return None;
         }
-        let (mut arguments, mut start, mut depth) = (Vec::new(), open.saturating_add(1), 0_usize);
+        let mut arguments = Vec::new();
+        let mut start = open.saturating_add(1);
+        let mut depth = 0_usize;
         for (at, token) in self.tokens.iter().enumerate().skip(start) {
             match token {
                 Token::Symbol(b")") if depth == 0 => {
@@ -205,7 +208,8 @@ fn declared_alias<'a>(tokens: &[Token<'a>], at: usize) -> Option<&'a [u8]> {
 
 /// Splits a script into tokens. Returns `None` if it is malformed.
 fn tokenize(source: &[u8]) -> Option<Vec<Token<'_>>> {
-    let (mut tokens, mut rest) = (Vec::new(), source);
+    let mut tokens = Vec::new();
+    let mut rest = source;
     while let Some((&first, tail)) = rest.split_first() {
         let is_name_byte = |byte: &u8| byte.is_ascii_alphanumeric() || *byte == b'_';
         let len = match first {
@@ -275,7 +279,8 @@ fn long_bracket(rest: &[u8]) -> Option<Option<(&[u8], usize)>> {
 /// Parses a string after its opening quote. Returns its contents, if it has no escapes, and the number of bytes
 /// consumed.
 fn parse_quoted(quote: u8, body: &[u8]) -> Option<(Option<&[u8]>, usize)> {
-    let (mut at, mut is_plain) = (0_usize, true);
+    let mut at = 0_usize;
+    let mut is_plain = true;
     loop {
         match *body.get(at)? {
             b'\\' => {

@@ -47,7 +47,8 @@ pub(crate) fn run(
     (keys, args): (&[&[u8]], &[&[u8]]),
     mut write_reply: impl FnMut(Item<'_>) -> ValueResult<()>,
 ) -> Result<Option<Value>> {
-    let (mut status, mut failure) = (ffi::LUA_OK, None);
+    let mut status = ffi::LUA_OK;
+    let mut failure = None;
     let protected = |lua: *mut ffi::lua_State| {
         // SAFETY: `exec_raw` protects this call, and no local here needs dropping (1). The script is the only value on
         // the stack.

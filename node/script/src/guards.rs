@@ -21,8 +21,10 @@ const SHIFTED_MAX: i64 = 1 << 24;
 
 /// Installs the guards. Returns the table in which the prelude registers its proxies.
 pub(crate) fn install(lua: &Lua, is_timed: bool) -> Result<Table> {
-    let (globals, proxies) = (lua.globals(), lua.create_table()?);
-    let (string, table): (Table, Table) = (globals.get("string")?, globals.get("table")?);
+    let globals = lua.globals();
+    let proxies = lua.create_table()?;
+    let string: Table = globals.get("string")?;
+    let table: Table = globals.get("table")?;
     let wrap = |library: &Table, name: &str, guard: ffi::lua_CFunction| {
         let upvalues = (library.get::<Function>(name)?, &proxies);
         // SAFETY: the two upvalues are all that is on the stack.

@@ -334,7 +334,8 @@ impl Interpreter {
         host: &mut dyn Host,
         reply: &mut ReplyBuf,
     ) -> Result<()> {
-        let (state, start) = (&self.state, reply.len());
+        let state = &self.state;
+        let start = reply.len();
         let registry_keys = (&self.globals, &self.describe);
         let write_reply = |value: Item<'_>| reply::write(value, state.protocol.get(), WorkMeter::new(state), reply);
         let result = state.host.scope(host, || direct::run(&self.lua, function, registry_keys, lists, write_reply));
@@ -398,7 +399,8 @@ fn parse_shebang(body: &[u8]) -> std::result::Result<(ScriptFlags, &[u8]), Strin
 /// closed, or the line has a zero byte.
 fn header_words(line: &[u8]) -> Option<Vec<String>> {
     // The space keeps the parser from taking the line for an array.
-    let (mut parser, request) = (RequestParser::new(), [b" ", line, b"\n"].concat());
+    let mut parser = RequestParser::new();
+    let request = [b" ", line, b"\n"].concat();
     match parser.advance(&request, &ParseLimits::default()) {
         Ok(ParseStatus::Complete { .. }) if !line.contains(&0) => Some(parser.args(&request).map(text_of).collect()),
         _ => None,

@@ -110,7 +110,8 @@ pub(crate) fn create_load(lua: &Lua) -> Result<Function> {
         unsafe {
             ffi::luaL_checktype(lua, 1, ffi::LUA_TSTRING);
             ffi::luaL_checktype(lua, 3, ffi::LUA_TTABLE);
-            let (state, memory_kib) = (state(lua), ffi::lua_gc(lua, ffi::LUA_GCCOUNT, 0));
+            let state = state(lua);
+            let memory_kib = ffi::lua_gc(lua, ffi::LUA_GCCOUNT, 0);
             let must_stop = || state.is_some_and(|state| must_abort(state, memory_kib));
             load(lua, text(lua, 1), ffi::luaL_checkstring(lua, 2), "attempt to load chunk that is no text", &must_stop);
             ffi::lua_pushvalue(lua, 3);

@@ -345,7 +345,10 @@ fn decimal(text: &[u8]) -> Option<(f64, usize)> {
 /// Parses `0x` and hexadecimal digits, with an optional fraction and binary exponent.
 fn hexadecimal(text: &[u8]) -> Option<(f64, usize)> {
     let rest = text.strip_prefix(b"0x").or_else(|| text.strip_prefix(b"0X"))?;
-    let (mut value, mut len, mut digits, mut power) = (0.0f64, 0, 0, 0i32);
+    let mut value = 0.0f64;
+    let mut len = 0;
+    let mut digits = 0;
+    let mut power = 0i32;
     let mut in_fraction = false;
     for byte in rest {
         match char::from(*byte).to_digit(16) {

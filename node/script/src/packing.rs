@@ -126,7 +126,8 @@ impl<'a> Format<'a> {
 
 fn pack(call: &mut Call<'_>) -> StructResult<()> {
     let (args, results, mut out) = call.with_buffer();
-    let (mut format, mut at) = (Format::new(args.string(1)?), 1);
+    let mut format = Format::new(args.string(1)?);
+    let mut at = 1;
     while let Some(item) = format.next()? {
         out.begin_value()?;
         (0..format.padding(item, out.len())).for_each(|_| out.push(0));
@@ -173,14 +174,16 @@ fn pack(call: &mut Call<'_>) -> StructResult<()> {
 
 /// Returns the unpacked values, followed by the position of the first unread byte.
 fn unpack(Call { args, results, .. }: &mut Call<'_>) -> StructResult<()> {
-    let (format, data) = (args.string(1)?, args.string(2)?);
+    let format = args.string(1)?;
+    let data = args.string(2)?;
     let from = args.integer_or(3, 1)?;
     if from == 0 {
         return Err(Failure::Argument(3, "offset must be 1 or greater".into()));
     }
     let too_short = || Failure::Argument(2, "data string too short".into());
     let mut at = usize::try_from(from).map_err(|_| too_short())? - 1;
-    let (mut format, mut last) = (Format::new(format), Value::Nil);
+    let mut format = Format::new(format);
+    let mut last = Value::Nil;
     while let Some(item) = format.next()? {
         at = at.saturating_add(format.padding(item, at));
         let rest = data.get(at..).filter(|rest| rest.len() >= item.size()).ok_or_else(too_short)?;
@@ -252,7 +255,8 @@ fn as_number(value: Value<'_>) -> Option<f64> {
 }
 
 fn size(call: &mut Call<'_>) -> StructResult<()> {
-    let (mut format, mut at) = (Format::new(call.args.string(1)?), 0);
+    let mut format = Format::new(call.args.string(1)?);
+    let mut at = 0;
     while let Some(item) = format.next()? {
         let option = match item {
             Item::ZeroTerminated => "s",

@@ -32,7 +32,8 @@ pub(crate) fn install(lua: &Lua) -> Result<()> {
 unsafe extern "C-unwind" fn find(lua: *mut ffi::lua_State) -> c_int {
     // SAFETY: the strings stay on the stack, and nothing here has anything to drop.
     unsafe {
-        let (mut matcher, pattern) = (matcher_of(lua, 1), string_at(lua, 2));
+        let mut matcher = matcher_of(lua, 1);
+        let pattern = string_at(lua, 2);
         let from = start_argument(lua, matcher.subject);
         let has_special = || until_zero(pattern).iter().any(|byte| b"^$*+?.([%-".contains(byte));
         let found = if ffi::lua_toboolean(lua, 4) == 0 && has_special() {
@@ -105,7 +106,9 @@ unsafe extern "C-unwind" fn gsub(lua: *mut ffi::lua_State) -> c_int {
         let mut buffer = MaybeUninit::<ffi::luaL_Buffer>::uninit();
         let out = buffer.as_mut_ptr();
         ffi::luaL_buffinit(lua, out);
-        let (mut count, mut copied, mut from) = (0, 0, 0);
+        let mut count = 0;
+        let mut copied = 0;
+        let mut from = 0;
         while count < count_max
             && let Some((start, end)) = or_raise(lua, matcher.find(pattern, from, is_anchored))
         {

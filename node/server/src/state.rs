@@ -239,7 +239,8 @@ impl Shared {
     pub fn wake(&self) {
         self.hub.wake();
         self.outbox.wake();
-        let (role, ring) = (self.gate.role(), self.engine.slots().ring().0);
+        let role = self.gate.role();
+        let ring = self.engine.slots().ring().0;
         let has_other_slots = self.assignment.update_slots(ring);
         if self.assignment.update_role(role) || has_other_slots {
             self.registry.poke_role_listeners();

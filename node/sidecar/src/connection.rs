@@ -118,7 +118,8 @@ impl Connection<'_> {
     }
 
     async fn transfer(&mut self) -> Outcome {
-        let (members, process) = (&self.relay.members, self.link.process);
+        let members = &self.relay.members;
+        let process = self.link.process;
         loop {
             tokio::select! {
                 biased;
@@ -176,7 +177,8 @@ impl Connection<'_> {
 
     fn prepare_move(&mut self, cx: &mut Context<'_>) {
         if self.session.should_move && self.former.as_ref().is_none_or(|former| former.handover.has_returned_all) {
-            let (relay, greeting) = (self.relay, Greeting { purpose: Purpose::Move, address: self.address });
+            let relay = self.relay;
+            let greeting = Greeting { purpose: Purpose::Move, address: self.address };
             self.session.should_move = false;
             self.next = Next::Dialing(Box::pin(async move {
                 let _permit = relay.moves.acquire().await;
@@ -204,12 +206,14 @@ impl Connection<'_> {
                 return Some(false);
             }
             let received = former_link.poll_receive(cx, |kind, payload| handover.receive(kind, payload));
-            let (returned, carried) = (std::mem::take(&mut handover.returned), std::mem::take(&mut handover.carried));
+            let returned = std::mem::take(&mut handover.returned);
+            let carried = std::mem::take(&mut handover.carried);
             send_input(link, session, &returned);
             if *is_carrying && !carried.is_empty() {
                 link.send(Kind::Carry, &carried);
             }
-            let (has_returned_all, is_over) = (handover.has_returned_all, matches!(received, Poll::Ready(Err(_))));
+            let has_returned_all = handover.has_returned_all;
+            let is_over = matches!(received, Poll::Ready(Err(_)));
             if is_over || handover.has_ended {
                 link.send(Kind::Carry, &[]);
                 *former = None;
@@ -264,8 +268,10 @@ impl Connection<'_> {
         self.next = Next::None;
         // The last replies of the lost member must not wait for the next one.
         drop(self.application.try_write(&self.to_application).map(|count| self.to_application.drain(..count)));
-        let (relay, application) = (self.relay, &self.application);
-        let (greeting, is_idle) = (Greeting { purpose: Purpose::Serve, address: self.address }, unanswered.is_empty());
+        let relay = self.relay;
+        let application = &self.application;
+        let greeting = Greeting { purpose: Purpose::Serve, address: self.address };
+        let is_idle = unanswered.is_empty();
         let patience = async {
             let mut first = [0];
             if !is_idle || matches!(timeout(IDLE_DIAL_TIMEOUT, application.peek(&mut first)).await, Ok(Ok(1))) {
@@ -288,7 +294,8 @@ impl Connection<'_> {
     async fn close(self) -> io::Result<()> {
         let Self { mut application, to_application, link, next, former, .. } = self;
         drop((link, next, former));
-        let ((mut input, mut output), mut sink) = (application.split(), tokio::io::sink());
+        let (mut input, mut output) = application.split();
+        let mut sink = tokio::io::sink();
         let written = async {
             output.write_all(&to_application).await?;
             output.shutdown().await

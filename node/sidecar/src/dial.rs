@@ -89,7 +89,9 @@ impl Dialer {
     }
 
     async fn race<T, F: Future<Output = io::Result<T>>>(&self, attempt: impl Fn(u32) -> F) -> T {
-        let (mut attempts, mut started, mut next) = (FuturesUnordered::new(), 0_u32, Instant::now());
+        let mut attempts = FuturesUnordered::new();
+        let mut started = 0_u32;
+        let mut next = Instant::now();
         let mut address = None;
         let mut has_new_address = || std::mem::replace(&mut address, (self.target.address)()) != address;
         loop {
@@ -117,7 +119,8 @@ impl Dialer {
         let mut stream = self.connect(attempt, true).await?;
         stream.write_all(greeting.to_string().as_bytes()).await?;
         stream.flush().await?;
-        let (mut welcome, mut process) = ([0; 12], None);
+        let mut welcome = [0; 12];
+        let mut process = None;
         let count = stream.read(&mut welcome).await?;
         if count > 0 && welcome[0] != Kind::Welcome as u8 {
             return Ok(Err(Refused));

@@ -281,7 +281,9 @@ mod tests {
             sent in prop::collection::vec((0..20_u8, prop::collection::vec(any::<u8>(), 0..12)), 0..12),
             step in 1..20_usize,
         ) {
-            let (mut wire, mut expected, mut received) = (Vec::new(), Vec::new(), Vec::new());
+            let mut wire = Vec::new();
+            let mut expected = Vec::new();
+            let mut received = Vec::new();
             for (number, payload) in &sent {
                 wire.extend([*number, 0, 0, payload.len() as u8].iter().chain(payload));
                 if let Some(kind) = Kind::ALL.into_iter().find(|kind| *kind as u8 == *number) {
@@ -306,7 +308,8 @@ mod tests {
         let greeting = Greeting { purpose: Purpose::Move, address: "[::1]:6379".parse().unwrap() };
         assert_eq!(greeting.to_string(), "RINGMASTER-SIDECAR 1 move [::1]:6379\r\n");
         assert_eq!(Greeting::parse(&[b"RINGMASTER-SIDECAR", b"1", b"move", b"[::1]:6379"]), Some(greeting));
-        let (begin, mut wire) = (Begin { doubtful_bytes: 258, has_former: true, ticket: b"t" }, Vec::new());
+        let begin = Begin { doubtful_bytes: 258, has_former: true, ticket: b"t" };
+        let mut wire = Vec::new();
         Kind::Begin.encode(&begin.payload(), &mut wire);
         assert_eq!(wire, b"\x02\x00\x00\x06\x00\x00\x01\x02\x01t");
         assert_eq!(Begin::parse(&wire[HEADER_BYTES..]), Some(begin));

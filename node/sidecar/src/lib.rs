@@ -77,7 +77,9 @@ pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
 /// Relays the connections of `listeners` until the future is dropped. Open connections outlive it.
 pub async fn serve(listeners: Vec<TcpListener>, target: Target, counters: Arc<Counters>) {
     let is_plain = target.is_plain;
-    let (dialer, members, moves) = (Dialer::new(target), Members::default(), Semaphore::new(MOVES_MAX));
+    let dialer = Dialer::new(target);
+    let members = Members::default();
+    let moves = Semaphore::new(MOVES_MAX);
     let relay = Arc::new(Relay { dialer, members, moves, counters, is_plain, refusal: Once::new() });
     tokio::join!(join_all(listeners.iter().map(|listener| relay.accept(listener))), relay.members.watch(&relay.dialer));
 }

@@ -119,8 +119,9 @@ mod tests {
 
     #[test]
     fn a_session_can_be_resumed_only_from_an_ack_whose_input_is_kept() {
-        let (reply, ack, ticket) =
-            ((Kind::Data, &b"+"[..]), (Kind::Ack, &2_u64.to_be_bytes()[..]), (Kind::Ticket, &b"t"[..]));
+        let reply = (Kind::Data, &b"+"[..]);
+        let ack = (Kind::Ack, &2_u64.to_be_bytes()[..]);
+        let ticket = (Kind::Ticket, &b"t"[..]);
         assert_eq!(after(b"abc", &[ticket]), (Some(b"abc".to_vec()), vec![]));
         assert_eq!(after(b"abc", &[reply, ticket, ack]), (Some(b"c".to_vec()), b"t".to_vec()));
         assert_eq!(after(b"abc", &[reply, ack, reply]).0, None);

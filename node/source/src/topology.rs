@@ -186,10 +186,12 @@ fn shards_of(rows: &[Vec<Value>], queried: &str) -> Option<Vec<SourceShard>> {
         let host: Option<String> = from_redis_value_ref(host).ok()?;
         Some(address_of(&host.unwrap_or_default(), from_redis_value_ref(port).ok()?, queried))
     };
-    let (mut shards, mut missing) = (BTreeMap::<String, SourceShard>::new(), vec![ALL_SLOTS]);
+    let mut shards = BTreeMap::<String, SourceShard>::new();
+    let mut missing = vec![ALL_SLOTS];
     for row in rows {
         let [first, last, primary, replicas @ ..] = &row[..] else { return None };
-        let (range, primary) = (SlotRange { first: slot(first)?, last: slot(last)? }, server(primary)?);
+        let range = SlotRange { first: slot(first)?, last: slot(last)? };
+        let primary = server(primary)?;
         let shard = shards.entry(primary.clone()).or_default();
         (shard.primary, shard.replicas) = (primary, replicas.iter().filter_map(server).collect());
         shard.slots.push(range);

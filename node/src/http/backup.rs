@@ -72,7 +72,8 @@ pub(super) async fn snapshot(
     };
     let (sender, mut frames) = mpsc::channel(FRAMES_QUEUED_MAX);
     tokio::task::spawn_blocking(move || {
-        let (_permit, writer) = (permit, BodyWriter(sender));
+        let _permit = permit;
+        let writer = BodyWriter(sender);
         let written = snapshot.write(BufWriter::with_capacity(FRAME_BYTES, &writer));
         let outcome = written.map_or_else(|failure| failure.to_string(), |()| WHOLE.to_owned());
         tracing::info!(outcome, "a snapshot for a backup has ended");

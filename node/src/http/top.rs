@@ -32,7 +32,8 @@ pub(super) async fn top(
     if let Some(refused) = check_token(&http, &headers) {
         return Err(refused);
     }
-    let (seconds_max, count_max) = (TopRequest::SECONDS_MAX, TopRequest::COUNT_MAX);
+    let seconds_max = TopRequest::SECONDS_MAX;
+    let count_max = TopRequest::COUNT_MAX;
     if !(1..=seconds_max).contains(&seconds) || !(1..=count_max).contains(&count) {
         let message = format!("seconds must be from 1 to {seconds_max}, and count from 1 to {count_max}\n");
         return Err((StatusCode::BAD_REQUEST, message).into_response());
@@ -62,7 +63,8 @@ pub(super) async fn top(
 fn estimate_compression(engine: &Engine, sizes: &TopReport, count: usize) -> BTreeMap<u8, CompressionEstimate> {
     let mut buckets = Vec::from_iter(&sizes.bucket_sizes);
     buckets.sort_by_key(|(_, used)| Reverse(used.bytes));
-    let (began, buckets) = (Instant::now(), buckets.into_iter().take(count).map(|(bucket, _)| Some(*bucket)));
+    let began = Instant::now();
+    let buckets = buckets.into_iter().take(count).map(|(bucket, _)| Some(*bucket));
     let owners = [None].into_iter().chain(buckets).take_while(|_| began.elapsed() < ESTIMATES_TIMEOUT);
     owners.map(|bucket| (bucket.unwrap_or(0), engine.estimate_compression(bucket))).collect()
 }

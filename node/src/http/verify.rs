@@ -60,8 +60,8 @@ fn respond(engine: &Engine, server: &Shared, query: Query) -> Response {
 }
 
 fn summary(engine: &Engine, server: &Shared) -> Summary {
-    let (memory_bytes, tier_bytes) =
-        (engine.limits.maxmemory_bytes(), engine.tier_counts().map_or(0, |tier| tier.size_bytes));
+    let memory_bytes = engine.limits.maxmemory_bytes();
+    let tier_bytes = engine.tier_counts().map_or(0, |tier| tier.size_bytes);
     Summary {
         capacity_bytes: (memory_bytes > 0).then_some(memory_bytes + tier_bytes),
         eviction: engine.limits.eviction().to_string(),
@@ -75,7 +75,8 @@ fn summary(engine: &Engine, server: &Shared) -> Summary {
 }
 
 fn page(engine: &Engine, KeyCursor { slots, mut hash }: KeyCursor) -> KeyPage {
-    let (mut keys, mut bytes) = (Vec::new(), 0);
+    let mut keys = Vec::new();
+    let mut bytes = 0;
     let next = (slots.first.number()..=slots.last.number()).filter_map(Slot::new).find_map(|slot| {
         let resume_at = engine.lanes.list_keys(slot, std::mem::take(&mut hash), |db, name| {
             let has_room = keys.len() < PAGE_KEYS && bytes < PAGE_BYTES;

@@ -48,7 +48,8 @@ impl RedisFiles {
     /// `appendonly` decides as in Redis, but a snapshot is better than nothing. Without that setting, the newer kind wins.
     pub(super) fn find(&self) -> anyhow::Result<Import> {
         let Some(dir) = &self.dir else { return Ok(Import::default()) };
-        let (snapshot, log) = (Vec::from_iter(existing(dir.join(&self.snapshot))?), self.log_parts(dir)?);
+        let snapshot = Vec::from_iter(existing(dir.join(&self.snapshot))?);
+        let log = self.log_parts(dir)?;
         let is_append_only =
             !log.is_empty() && self.is_append_only.unwrap_or_else(|| modified(&log) >= modified(&snapshot));
         Ok(Import { paths: if is_append_only { log } else { snapshot }, is_append_only })
@@ -140,7 +141,8 @@ impl Loader<'_> {
 
     /// Leaves out the keys that have expired at `now`.
     fn load_snapshot(&mut self, input: &mut dyn BufRead, now: Option<UnixMs>) -> anyhow::Result<()> {
-        let (mut reader, mut pieces) = (RdbReader::new(input)?, Pieces::new([(SHARD, &[SlotRange::ALL][..])]));
+        let mut reader = RdbReader::new(input)?;
+        let mut pieces = Pieces::new([(SHARD, &[SlotRange::ALL][..])]);
         while let Some(key) = reader.next_key()? {
             if key.expires_at.zip(now).is_none_or(|(at, now)| at >= now) {
                 let mut written = Ok(());
@@ -161,7 +163,8 @@ impl Loader<'_> {
 
     fn replay(&mut self, input: &mut dyn BufRead) -> anyhow::Result<bool> {
         // A piece that reaches the shard's present position would be skipped as a repeat, so no two files may share one.
-        let (slots, offset) = (vec![SlotRange::ALL], rand::random::<u64>() >> 1);
+        let slots = vec![SlotRange::ALL];
+        let offset = rand::random::<u64>() >> 1;
         let start = SourcePosition { slots, state: SourceState::Copying, offset, ..SourcePosition::default() };
         let mut router = Router::new(Rewriter { skip_keys: Vec::new(), cluster_mode: false }, vec![start]);
         loop {

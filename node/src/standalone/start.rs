@@ -114,7 +114,8 @@ async fn import(
     setup: &Setup,
     ring: &Ring,
 ) -> anyhow::Result<()> {
-    let (import, driver) = (setup.redis_files.find()?, Arc::clone(control.driver()));
+    let import = setup.redis_files.find()?;
+    let driver = Arc::clone(control.driver());
     let epoch = ring.shards.get(&SHARD).context("the ring has no shard")?.epoch;
     let first = PieceId { run: IMPORT, attempt: 0, epoch, piece: 0 };
     tokio::task::spawn_blocking(move || import.run(&driver, first)).await??;

@@ -187,7 +187,8 @@ impl<R: Read + Seek> BlockReader<R> {
     /// that the current one was durable, in which case it was not torn by a power cut.
     pub(crate) fn torn_bytes(mut self) -> io::Result<Option<u64>> {
         self.from.seek(SeekFrom::Start(self.at))?;
-        let (mut window, mut begins) = (Vec::new(), self.at);
+        let mut window = Vec::new();
+        let mut begins = self.at;
         while self.from.by_ref().take(WINDOW_BYTES).read_to_end(&mut window)? > 0 {
             let offsets = (begins..).zip(window.windows(HEAD_BYTES));
             let mut heads = offsets.filter_map(|(at, bytes)| decode_head(self.salt, at, bytes.first_chunk()?));

@@ -90,10 +90,12 @@ impl FileHeader {
             VERSION => {}
             found => return Err(FormatError::LaterVersion { found }),
         }
-        let (cluster, generation) = (ClusterUuid(fields.get_u128_le()), Generation(fields.get_u32_le()));
+        let cluster = ClusterUuid(fields.get_u128_le());
+        let generation = Generation(fields.get_u32_le());
         let shard = ShardId(fields.get_u16_le());
         fields.advance(2);
-        let (member, boot) = (MemberId(fields.get_u32_le()), BootId(fields.get_u64_le()));
+        let member = MemberId(fields.get_u32_le());
+        let boot = BootId(fields.get_u64_le());
         Ok(Self { kind, origin: Origin { cluster, generation, shard, member, boot }, serial: fields.get_u64_le() })
     }
 

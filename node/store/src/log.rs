@@ -47,7 +47,8 @@ pub(crate) fn check(
     mut on_records: impl FnMut(&Head),
 ) -> Result<LogCheck, FormatError> {
     let mut blocks = open(files, log)?;
-    let (mut whole, mut durable) = (LogFile { last: log.after, bytes: blocks.at, ..*log }, *log);
+    let mut whole = LogFile { last: log.after, bytes: blocks.at, ..*log };
+    let mut durable = *log;
     while log.is_open || whole.last < log.last {
         let head = match blocks.block() {
             Ok((head, _)) => head,
@@ -88,7 +89,8 @@ impl Logs {
     #[must_use]
     pub fn bytes_after(&self, after: Seq) -> u64 {
         let part = |log: &LogFile| {
-            let (lacks, has) = (log.last.0.saturating_sub(after.max(log.after).0), log.last.0 - log.after.0);
+            let lacks = log.last.0.saturating_sub(after.max(log.after).0);
+            let has = log.last.0 - log.after.0;
             (u128::from(log.bytes) * u128::from(lacks) / u128::from(has.max(1))) as u64
         };
         self.logs.iter().map(part).fold(0, u64::saturating_add)

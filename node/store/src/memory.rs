@@ -313,7 +313,8 @@ impl Write for Handle {
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        let (bytes, mut state) = (std::mem::take(&mut self.buffered), self.disk.lock());
+        let bytes = std::mem::take(&mut self.buffered);
+        let mut state = self.disk.lock();
         if bytes.is_empty() {
             return Ok(());
         }

@@ -39,7 +39,8 @@ impl SegmentWrite {
 
     /// Returns the offset and the length of the value with its head. Segments and values are far shorter than 4 GiB.
     pub(crate) fn add(&mut self, SegmentEntry { owner, payload }: SegmentEntry<'_>) -> (u32, u32) {
-        let (at, (slot, hash)) = (self.bytes.len(), owner.map_or((PADDING, 0), |(slot, hash)| (slot.number(), hash)));
+        let at = self.bytes.len();
+        let (slot, hash) = owner.map_or((PADDING, 0), |(slot, hash)| (slot.number(), hash));
         let offset = self.start + at as u32;
         self.bytes.put_u32_le(payload.len() as u32);
         self.bytes.put_u16_le(slot);

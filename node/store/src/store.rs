@@ -164,7 +164,9 @@ impl Store {
         if self.end > self.synced
             && let Some(writer) = &mut self.writer
         {
-            let (synced, bytes, end) = (writer.to.sync(), writer.at, self.end);
+            let synced = writer.to.sync();
+            let bytes = writer.at;
+            let end = self.end;
             if let Err(error) = synced {
                 return Err(StoreError::sync(&self.abandon_file())(error));
             }
@@ -207,7 +209,8 @@ impl Store {
 
     /// Creates the file for the next snapshot. Any unfinished snapshot is abandoned.
     pub fn begin_snapshot(&mut self) -> Result<NewSnapshot, StoreError> {
-        let (serial, files) = (self.take_serial(), Arc::clone(&self.config.volumes.main));
+        let serial = self.take_serial();
+        let files = Arc::clone(&self.config.volumes.main);
         let name = file_name(FileKind::Snapshot, serial);
         let writer = files.create(&name).and_then(|file| SnapshotWriter::numbered(file, &self.config.origin, serial));
         let writer = writer.map_err(StoreError::io(&name))?;
@@ -225,7 +228,8 @@ impl Store {
     /// continues from that position. At most `keep_bytes` of the older log are kept for replicas.
     pub fn adopt(&mut self, snapshot: WrittenSnapshot, keep_bytes: u64) -> Result<(), StoreError> {
         self.sync()?;
-        let (seq, end) = (snapshot.seq(), self.end);
+        let seq = snapshot.seq();
+        let end = self.end;
         let follows = (self.log_files().first().map_or(end, |log| log.after)..=end).contains(&seq);
         let counted = self.manifest.logs.last().map_or(self.manifest.snapshot_seq(), |log| log.last);
         if self.new_snapshot != Some(snapshot.0.serial) || counted > if follows { end } else { seq } {
@@ -263,7 +267,8 @@ impl Store {
 
     /// Removes all processes except this one from the manifest.
     pub fn forget_former_boots(&mut self) -> Result<(), StoreError> {
-        let (own, listed) = (self.config.origin.boot, self.manifest.boots.len());
+        let own = self.config.origin.boot;
+        let listed = self.manifest.boots.len();
         self.manifest.boots.retain(|listed| listed.boot == own);
         self.is_dirty |= self.manifest.boots.len() < listed;
         self.write_manifest()
@@ -328,7 +333,8 @@ impl Store {
 
     fn begin_file(&mut self) -> Result<(), StoreError> {
         debug_assert_eq!(self.end, self.synced, "a log file begins directly after the last durable record");
-        let (serial, files) = (self.take_serial(), &self.config.volumes.log);
+        let serial = self.take_serial();
+        let files = &self.config.volumes.log;
         let name = file_name(FileKind::Log, serial);
         let header = FileHeader { kind: FileKind::Log, origin: self.config.origin, serial };
         let writer = files.create(&name).and_then(|file| BlockWriter::new(file, &header));

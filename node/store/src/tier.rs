@@ -313,7 +313,9 @@ impl Segments {
         Range { start: from, end }: Range<u32>,
         buffer: &'b mut Vec<u8>,
     ) -> Result<Vec<(SegmentEntry<'b>, Locator)>, StoreError> {
-        let (name, salt, left) = (name_of(segment), self.reader.header(segment).salt(), (end - from) as usize);
+        let name = name_of(segment);
+        let salt = self.reader.header(segment).salt();
+        let left = (end - from) as usize;
         // A value begins with its length, and the first one may be longer than a step.
         let head = self.reader.read_bytes(&name, from, left.min(size_of::<u32>()), buffer)?;
         let Some(first) = segment::length(head).filter(|first| *first <= left) else {
@@ -321,7 +323,9 @@ impl Segments {
             return Err(StoreError::damaged(&name, damage));
         };
         let bytes = self.reader.read_bytes(&name, from, left.min(STEP_BYTES).max(first), buffer)?;
-        let (mut rest, mut offset, mut values) = (bytes, from, Vec::new());
+        let mut rest = bytes;
+        let mut offset = from;
+        let mut values = Vec::new();
         while let Some((value, behind)) = segment::length(rest).and_then(|len| rest.split_at_checked(len)) {
             let stored = segment::decode(salt, offset, value).map_err(StoreError::reading(&name))?;
             let len = value.len() as u32;
@@ -340,7 +344,9 @@ impl Segments {
         search: &mut Search,
     ) -> Result<bool, StoreError> {
         let Ok(batch) = search.next_batch(engine, segment) else { return Ok(false) };
-        let (mut buffer, mut read, mut again) = (Vec::new(), Vec::new(), Vec::new());
+        let mut buffer = Vec::new();
+        let mut read = Vec::new();
+        let mut again = Vec::new();
         for &found in &batch {
             let LiveValue { owner: (slot, hash), offset, len, retries } = found;
             let locator = Locator { segment: Arc::clone(segment), offset, len };
@@ -372,7 +378,8 @@ impl Segments {
     /// Copies the live values to the open segment. Returns `false` if a script holds a lane, in which case the same
     /// values are retried.
     fn copy_live(&mut self, engine: &Engine, values: Vec<(SegmentEntry<'_>, Locator)>) -> Result<bool, StoreError> {
-        let (mut live, mut origins) = (Vec::new(), Vec::new());
+        let mut live = Vec::new();
+        let mut origins = Vec::new();
         for (stored, locator) in values {
             let Some((slot, hash)) = stored.owner else { continue };
             let Ok(is_live) = engine.lanes.is_cold_at(slot, hash, &locator) else { return Ok(false) };
@@ -396,7 +403,8 @@ impl Segments {
             None => self.create()?,
         };
         let Some(last) = self.written.last_mut() else { return Err(StoreError::OutOfOrder("no segment is open")) };
-        let (name, header) = (name_of(&last.segment), self.reader.header(&last.segment));
+        let name = name_of(&last.segment);
+        let header = self.reader.header(&last.segment);
         let begins = if last.bytes == 0 { header.encode() } else { Vec::new() };
         let mut write = SegmentWrite::new(header.salt(), last.bytes, begins);
         let locate = |(offset, len)| Locator { segment: Arc::clone(&last.segment), offset, len };

@@ -101,9 +101,11 @@ type WriterResult = Result<(usize, Duration), String>;
 /// Writes keys in a loop until `stop` is set.
 fn write_until(stop: &AtomicBool, address: String, name: usize) -> WriterResult {
     let mut client = Client { connections: BTreeMap::new(), start_address: address, remembers: name.is_multiple_of(2) };
-    let (mut count, mut longest) = (0, Duration::ZERO);
+    let mut count = 0;
+    let mut longest = Duration::ZERO;
     while !stop.load(Ordering::Relaxed) {
-        let (key, began) = (format!("{name}-{}", count % 100), Instant::now());
+        let key = format!("{name}-{}", count % 100);
+        let began = Instant::now();
         assert_eq!(client.ask(&["SET", &key, "value"])?, "+OK");
         longest = longest.max(began.elapsed());
         count += 1;

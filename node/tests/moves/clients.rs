@@ -127,7 +127,8 @@ impl Writers {
     pub fn start(ports: &[u16], clients: usize, keys: usize) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let threads = (0..clients).map(|client| {
-            let (stop, ports) = (Arc::clone(&stop), ports.to_vec());
+            let stop = Arc::clone(&stop);
+            let ports = ports.to_vec();
             std::thread::spawn(move || write_until(&stop, &ports, client, keys))
         });
         Self { threads: threads.collect(), stop }
@@ -153,7 +154,8 @@ fn write_until(stop: &AtomicBool, ports: &[u16], client: usize, keys: usize) -> 
         match connection.ask(&["INCR", key]) {
             Ok(reply) => {
                 counter.0 += 1;
-                let (count, least) = (reply.trim_start_matches(':').parse::<u64>().unwrap(), counter.0);
+                let count = reply.trim_start_matches(':').parse::<u64>().unwrap();
+                let least = counter.0;
                 if count < least {
                     ledger.errors.push(format!("{key} was {count} after {least} increments"));
                 }
@@ -201,9 +203,11 @@ impl Flood {
     pub fn start(port: u16, keys: impl Iterator<Item = String>, bytes: usize) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let threads = keys.map(|key| {
-            let (stop, rest) = (Arc::clone(&stop), "x".repeat(bytes));
+            let stop = Arc::clone(&stop);
+            let rest = "x".repeat(bytes);
             std::thread::spawn(move || {
-                let (mut client, mut number) = (Client::new(port), 0);
+                let mut client = Client::new(port);
+                let mut number = 0;
                 while !stop.load(Ordering::Relaxed) {
                     number += 1;
                     assert_eq!(client.ask(&["SET", &key, &format!("{number} {rest}")]).unwrap(), "+OK");

@@ -30,7 +30,8 @@ fn a_flush_of_the_former_shard_empties_the_migrated_slots_whoever_flushed_them_b
     let flushes = ["FLUSHDB", "MULTI; FLUSHDB; EXEC", "EVAL redis.call('FLUSHDB') 0", "FLUSHALL"];
     for user in ["shop", ""] {
         for (db, flush) in (0..).zip(flushes) {
-            let (source, target) = (&mut at(SOURCE, user, db), &mut at(TARGET, user, db));
+            let source = &mut at(SOURCE, user, db);
+            let target = &mut at(TARGET, user, db);
             // A client with an outdated topology flushes only the former shard.
             for before in ["PING", "PING", flush] {
                 ask(target, &format!("{before}; SET b old"));

@@ -41,9 +41,11 @@ fn count(connection: &mut Connection, tag: &str) -> usize {
 #[test]
 fn flushtag_removes_all_earlier_keys_and_no_later_ones_during_migrations_and_handovers() {
     let (cluster, [shop, blog]) = with_buckets("tags");
-    let (mut neighbour, is_over) = (connect(&cluster, 0, &blog), AtomicBool::new(false));
+    let mut neighbour = connect(&cluster, 0, &blog);
+    let is_over = AtomicBool::new(false);
     fill("row").exec(&mut neighbour).unwrap();
-    let (mut writer, mut reader) = (connect(&cluster, 1, &shop), connect(&cluster, 2, &shop));
+    let mut writer = connect(&cluster, 1, &shop);
+    let mut reader = connect(&cluster, 2, &shop);
     fill("other").exec(&mut writer).unwrap();
     let rounds = std::thread::scope(|scope| {
         let rounds = scope.spawn(|| {

@@ -19,7 +19,8 @@ fn write(served_by: &[(Arc<Engine>, Arc<Gate>)], key: u32) {
             let ticket = gate.ticket(Access::Write);
             let permit = |_| gate.may_execute(Access::Write, boot_now()) == Admission::Yes;
             let ctx = Ctx { now: UnixMs(1), db: Database::ZERO, touches: true, permit: &permit, fetches: None };
-            let (set, mut reply) = (lookup(b"SET").unwrap(), ReplyBuf::new(Protocol::Resp2));
+            let set = lookup(b"SET").unwrap();
+            let mut reply = ReplyBuf::new(Protocol::Resp2);
             let executed = engine.execute(set, &[b"SET", key.as_bytes(), b"value"], &ctx, &mut reply);
             let ExecOutcome::Replied { after, .. } = executed else { continue };
             loop {
@@ -38,20 +39,25 @@ fn write(served_by: &[(Arc<Engine>, Arc<Gate>)], key: u32) {
 fn a_primary_hands_over_within_a_short_grace_period_without_an_operator() {
     // One runtime for each member, so that a single member can be killed.
     let runtime = || Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-    let (founder_rt, second_rt, third_rt) = (runtime(), runtime(), runtime());
+    let founder_rt = runtime();
+    let second_rt = runtime();
+    let third_rt = runtime();
     let begin = |(runtime, serial): (&Runtime, u32)| {
         runtime.block_on(start("leaves", MemberId(serial), SHARD, Vec::new(), "secret"))
     };
     let members: Vec<TestMember> = [&founder_rt, &second_rt, &third_rt].into_iter().zip(1..).map(begin).collect();
-    let (founder, second) = (&members[0], &members[1]);
+    let founder = &members[0];
+    let second = &members[1];
     founder_rt.block_on(founder.control.form(formation(&members))).unwrap();
     let wait = |what: &str, holds: &dyn Fn() -> bool| second_rt.block_on(until(what, holds));
 
     let served_by =
         members.iter().map(|member| (Arc::clone(&member.engine), Arc::clone(member.control.driver().gate())));
     let served_by: Vec<_> = served_by.collect();
-    let (stop, written) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU32::new(0)));
-    let (stopped, count) = (Arc::clone(&stop), Arc::clone(&written));
+    let stop = Arc::new(AtomicBool::new(false));
+    let written = Arc::new(AtomicU32::new(0));
+    let stopped = Arc::clone(&stop);
+    let count = Arc::clone(&written);
     let writer = std::thread::spawn(move || {
         while !stopped.load(Ordering::Relaxed) {
             write(&served_by, count.load(Ordering::Relaxed));

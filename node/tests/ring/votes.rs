@@ -65,7 +65,8 @@ async fn a_voter_is_not_removed_if_the_quorum_would_depend_on_one_that_has_just_
 async fn a_voter_is_not_added_if_the_quorum_would_depend_on_voters_that_failed_during_catch_up() {
     let members = form_ring("went").await;
     let newcomer = start("went", MemberId(4), ShardId(0), Vec::new(), "secret").await;
-    let (to, address) = (newcomer.control.consensus().voter(), &newcomer.control.config().address);
+    let to = newcomer.control.consensus().voter();
+    let address = &newcomer.control.config().address;
     let (leader, [gone, from]) = three_voters(&members).await;
     set_zone(leader, "behind the third vote").await;
     let mut moving = Box::pin(leader.control.consensus().move_vote(VoteMove::Give { to, from: Some(from) }, address));

@@ -75,7 +75,8 @@ fn idle_connections_use_almost_no_memory() {
 #[test]
 fn a_client_that_never_reads_does_not_affect_others() {
     let node = node(64 << 20);
-    let (mut greedy, mut other) = (node.connect(), node.connect());
+    let mut greedy = node.connect();
+    let mut other = node.connect();
     assert_eq!(greedy.send_args(&[b"SET", b"b", &vec![b'v'; 1 << 20]]).reply(), "OK");
     greedy.stream.set_nonblocking(true).unwrap();
     let mut sent = 0;
@@ -141,7 +142,8 @@ fn a_pipeline_of_slow_commands_yields_to_other_clients() {
         config.threads = 1;
         config.debug_command = DebugCommand::Yes;
     });
-    let (mut slow, mut other) = (node.connect(), node.connect());
+    let mut slow = node.connect();
+    let mut other = node.connect();
     assert_eq!(other.ask("PING"), "PONG");
     slow.send_bytes(&b"DEBUG SLEEP 0.05\r\n".repeat(COMMANDS));
     assert_eq!(slow.reply(), "OK");
@@ -156,7 +158,9 @@ fn a_pipeline_of_slow_commands_yields_to_other_clients() {
 #[test]
 fn above_maxmemory_clients_the_largest_client_is_evicted() {
     let node = node(0);
-    let (mut small, mut large, mut spared) = (node.connect(), node.connect(), node.connect());
+    let mut small = node.connect();
+    let mut large = node.connect();
+    let mut spared = node.connect();
     let mut other = node.connect();
     for (client, bytes) in [(&mut small, 1 << 20), (&mut large, 3 << 20), (&mut spared, 4 << 20)] {
         assert_eq!(client.ask("MULTI"), "OK");
@@ -180,7 +184,8 @@ fn a_script_that_uses_too_much_memory_fails_without_affecting_others() {
         config.limits = ClientLimits::with_memory(16 << 20);
         config.script_memory_bytes_max = config.limits.script_bytes_max();
     });
-    let (mut greedy, mut other) = (node.connect(), node.connect());
+    let mut greedy = node.connect();
+    let mut other = node.connect();
     let bodies: [&[u8]; 4] = [
         b"local t = {} for i = 1, 1e9 do t[i] = i .. 'x' end",
         b"local s = string.rep('x', 100000) while true do redis.call('PUBLISH', 'c', s) end",

@@ -4,7 +4,8 @@ use super::harness::{Node, until};
 
 fn with_user(rules: &str) -> (Node, super::harness::Client, super::harness::Client) {
     let node = Node::with(|config| config.cluster_mode = false);
-    let (mut admin, mut client) = (node.connect(), node.connect());
+    let mut admin = node.connect();
+    let mut client = node.connect();
     assert_eq!(admin.ask(&format!("ACL SETUSER ann {rules}")), "OK");
     assert_eq!(client.ask("AUTH ann pw"), "OK");
     (node, admin, client)

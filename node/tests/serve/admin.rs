@@ -16,7 +16,8 @@ use super::harness::{Client, Node, TIMEOUT, until};
 #[test]
 fn client_pause_delays_commands_until_it_ends() {
     let node = Node::primary();
-    let (mut admin, mut client) = (node.connect(), node.connect());
+    let mut admin = node.connect();
+    let mut client = node.connect();
     assert_eq!(admin.ask("CLIENT PAUSE 60000 WRITE"), "OK");
     assert_eq!(client.ask("GET b"), "nil");
     client.send("SET b 1").send("GET b").expect_silence();
@@ -38,7 +39,8 @@ fn client_pause_delays_commands_until_it_ends() {
 #[test]
 fn client_pause_write_delays_a_transaction_only_for_its_writes() {
     let node = Node::primary();
-    let (mut admin, mut client) = (node.connect(), node.connect());
+    let mut admin = node.connect();
+    let mut client = node.connect();
     let library = "#!lua name=l\nredis.register_function('writes', function() return 2 end) \
         redis.register_function{function_name='reads', callback=function() return 1 end, flags={'no-writes'}}";
     assert_eq!(admin.send_args(&[b"FUNCTION", b"LOAD", library.as_bytes()]).reply(), "l");
@@ -86,7 +88,9 @@ fn only_a_pause_that_a_client_requests_stops_expiry() {
 #[test]
 fn client_list_and_client_kill_apply_their_filters() {
     let node = Node::primary();
-    let (mut admin, mut subscriber, mut worker) = (node.connect(), node.connect(), node.connect());
+    let mut admin = node.connect();
+    let mut subscriber = node.connect();
+    let mut worker = node.connect();
     subscriber.ask("SUBSCRIBE a");
     worker.ask("CLIENT SETNAME worker");
     worker.send("BLPOP b 0").expect_silence();
@@ -134,7 +138,8 @@ fn slowlog_records_slow_commands() {
 #[test]
 fn the_slow_log_has_every_command_of_every_client_once_its_threshold_is_zero() {
     let node = Node::primary();
-    let (mut admin, mut client) = (node.connect(), node.connect());
+    let mut admin = node.connect();
+    let mut client = node.connect();
     assert_eq!(client.ask("CLIENT SETNAME shop"), "OK");
     assert_eq!(admin.ask("CONFIG SET slowlog-log-slower-than 0"), "OK");
     let sent = ["SET b 1", "GET b", "MGET b b", "MULTI", "INCR b", "STRLEN b", "EXEC", "AUTH secret"];
@@ -152,7 +157,8 @@ fn the_slow_log_has_every_command_of_every_client_once_its_threshold_is_zero() {
 #[test]
 fn the_command_logs_have_a_blocking_command_once_its_wait_has_ended() {
     let node = Node::primary();
-    let (mut admin, mut client) = (node.connect(), node.connect());
+    let mut admin = node.connect();
+    let mut client = node.connect();
     let id = client.ask("CLIENT ID");
     assert_eq!(admin.ask("CONFIG SET slowlog-log-slower-than 0 commandlog-request-larger-than 0"), "OK");
     let counts = |admin: &mut Client, words: &str| {
@@ -189,7 +195,8 @@ fn the_slow_log_has_the_commands_that_a_script_has_executed() {
 #[test]
 fn the_slow_log_has_normally_fast_commands_that_were_delayed() {
     let node = Node::primary();
-    let (mut client, began) = (node.connect(), Instant::now());
+    let mut client = node.connect();
+    let began = Instant::now();
     while !client.ask("SLOWLOG GET").contains("[GET b]") {
         assert!(began.elapsed() < TIMEOUT, "it is never there");
         let (begun, has_begun) = channel();
@@ -230,7 +237,8 @@ fn commandlog_records_large_requests_and_large_replies_separately() {
 #[test]
 fn monitor_shows_other_clients_commands_without_passwords() {
     let node = Node::primary();
-    let (mut monitor, mut client) = (node.connect(), node.connect());
+    let mut monitor = node.connect();
+    let mut client = node.connect();
     assert_eq!(monitor.ask("MONITOR"), "OK");
     let sent = ["SET b 1", "CONFIG GET port", "AUTH secret", "MULTI", "GET b", "EXEC"];
     sent.into_iter().for_each(|words| drop(client.ask(words)));
@@ -349,7 +357,8 @@ fn debug_is_refused_unless_enabled_at_startup() {
 fn the_watchdog_detects_a_stuck_serving_thread() {
     let node = with_debug();
     let is_stuck_within = |limit: Duration| {
-        let (began, mut watchdog) = (Instant::now(), Watchdog::new(25));
+        let began = Instant::now();
+        let mut watchdog = Watchdog::new(25);
         while began.elapsed() < limit {
             if watchdog.is_any_stuck(&node.shared.stats) {
                 return true;

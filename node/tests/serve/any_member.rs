@@ -164,7 +164,8 @@ fn an_oversized_reply_to_a_write_closes_only_its_own_client() {
 #[test]
 fn earlier_writes_do_not_lift_the_flow_control_of_a_shared_connection() {
     let cluster = pair("shared-flow-control");
-    let (mut writer, page) = (Client::connect(replica(&cluster).port()), vec![b'x'; 200_000]);
+    let mut writer = Client::connect(replica(&cluster).port());
+    let page = vec![b'x'; 200_000];
     assert_eq!(writer.send_args(&[b"CONFIG", b"SET", b"client-output-buffer-limit", b"normal 4mb 0 0"]).reply(), "OK");
     (0..100).for_each(|_| assert_eq!(writer.send_args(&[b"SET", b"page", &page]).reply(), "OK"));
     let mut all: Vec<Client> = (0..60).map(|_| Client::connect(replica(&cluster).port())).collect();

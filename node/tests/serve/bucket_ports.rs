@@ -25,7 +25,8 @@ fn is_listening(port: u16) -> bool {
 #[test]
 fn ports_are_open_while_a_bucket_needs_them() {
     // A bucket's own port is the shared port plus its database number.
-    let (http, open) = (free_port(), free_ports(17) + 16);
+    let http = free_port();
+    let open = free_ports(17) + 16;
     let mut node = node_with(|config| {
         config.memcached_port = ProtocolPort::ForBuckets(open - 16);
         config.http_api_port = ProtocolPort::ForBuckets(http);

@@ -77,7 +77,8 @@ const REFUSED_WITH_KEYS: &str = "memory|doctor memory|help memory|malloc-stats m
 #[test]
 fn a_bucket_may_use_commands_on_its_own_keys_and_a_short_list_of_others() {
     let node = node_with(bucket(SHOP));
-    let (mut permitted, mut refused) = (Vec::new(), Vec::new());
+    let mut permitted = Vec::new();
+    let mut refused = Vec::new();
     for (spec, name) in all_commands() {
         // Use MULTI: queuing checks the user's permissions, but executes nothing before EXEC.
         let mut shop = client_of(&node, "shop");
@@ -97,7 +98,8 @@ fn a_bucket_may_use_commands_on_its_own_keys_and_a_short_list_of_others() {
 
 #[test]
 fn no_reply_depends_on_neighbours_and_no_request_changes_them() {
-    let (crowded, alone) = (node_with(bucket(SHOP)), node_with(bucket(SHOP)));
+    let crowded = node_with(bucket(SHOP));
+    let alone = node_with(bucket(SHOP));
     let mut neighbours = [client_of(&crowded, "blog"), crowded.connect()];
     for neighbour in &mut neighbours {
         for request in [
@@ -152,7 +154,8 @@ fn no_reply_depends_on_neighbours_and_no_request_changes_them() {
 #[test]
 fn no_database_number_gives_access_into_or_out_of_a_bucket() {
     let node = node_with(bucket(SHOP));
-    let (mut shop, mut owner) = (client_of(&node, "shop"), node.connect());
+    let mut shop = client_of(&node, "shop");
+    let mut owner = node.connect();
     assert_eq!(["SET k shop", "SELECT 0", "GET k"].map(|request| shop.ask(request)), ["OK", "OK", "shop"]);
     for request in
         ["SELECT 16", "SELECT 17", "COPY k k DB 0", "COPY k l DB 17", "MOVE k 0", "SWAPDB 0 16", "SWAPDB 0 1"]
@@ -178,7 +181,8 @@ fn no_database_number_gives_access_into_or_out_of_a_bucket() {
 #[test]
 fn a_buckets_writes_send_no_invalidations_or_notifications_to_other_users() {
     let node = node_with(bucket(SHOP));
-    let (mut shop, mut owner) = (client_of(&node, "shop"), node.connect());
+    let mut shop = client_of(&node, "shop");
+    let mut owner = node.connect();
     for request in ["HELLO 3", "CONFIG SET notify-keyspace-events KEA", "CLIENT TRACKING ON BCAST", "PSUBSCRIBE *"] {
         assert!(!owner.ask(request).starts_with('-'), "{request}");
     }
@@ -192,7 +196,8 @@ fn a_buckets_writes_send_no_invalidations_or_notifications_to_other_users() {
 fn requests_above_the_rate_limit_wait_or_are_refused_while_other_buckets_are_served() {
     // This shard has half of the slots, so it admits one request every two seconds.
     let node = node_with(Bucket { requests_per_s: Some(1), ..bucket(SHOP) });
-    let (mut delayed, mut rejected) = (client_of(&node, "shop"), client_of(&node, "shop"));
+    let mut delayed = client_of(&node, "shop");
+    let mut rejected = client_of(&node, "shop");
     assert_eq!(rejected.ask("CLIENT FORWARDED IMPATIENT"), "OK");
     let refusal = (0..1_000).map(|_| rejected.ask("GET k")).find(|reply| reply != "nil").unwrap();
     assert!(refusal.starts_with("-THROTTLED "), "{refusal}");
@@ -207,7 +212,8 @@ fn requests_above_the_rate_limit_wait_or_are_refused_while_other_buckets_are_ser
 #[test]
 fn a_recreated_bucket_inherits_neither_the_connections_nor_the_keys_of_the_deleted_one() {
     let mut node = node_with(bucket(SHOP));
-    let (mut shop, mut blog) = (client_of(&node, "shop"), client_of(&node, "blog"));
+    let mut shop = client_of(&node, "shop");
+    let mut blog = client_of(&node, "blog");
     assert_eq!([&mut shop, &mut blog].map(|client| client.ask("SET k v")), ["OK", "OK"]);
     node.publish_ring(|ring| put(ring, "shop", bucket(18)));
     shop.expect_closed();
@@ -229,7 +235,8 @@ fn a_member_with_a_stale_ring_forwards_no_client_into_a_recreated_bucket() {
             client_of(node, "shop");
         }
         let port = pair.second.handle.as_ref().unwrap().proxy_port().unwrap_or(pair.second.port());
-        let (mut far, mut near) = (Client::connect(port), client_of(&pair.first, "shop"));
+        let mut far = Client::connect(port);
+        let mut near = client_of(&pair.first, "shop");
         assert_eq!([far.ask(&format!("AUTH shop {PASSWORD}")), far.ask("SET b first")], ["OK", "OK"]);
         pair.hand_over();
         assert_eq!(far.ask("SET b first"), "OK", "its own bucket takes it at the next primary");
@@ -310,7 +317,8 @@ fn a_pipeline_that_enters_or_leaves_a_bucket_writes_to_the_right_slot() {
 
 #[test]
 fn keyless_requests_of_a_bucket_on_one_shard_wait_for_its_frozen_slot_and_follow_it() {
-    let (mut node, slot) = (node_with_jobs(), SlotRange::new(544, 544).unwrap());
+    let mut node = node_with_jobs();
+    let slot = SlotRange::new(544, 544).unwrap();
     let mut clients = [(); 3].map(|()| client_of(&node, "jobs"));
     for (client, request) in clients.iter_mut().zip(["EVAL redis.call('rpush','q','x') 0", "SCRIPT LOAD return(1)"]) {
         assert_eq!([client.ask("MULTI"), client.ask(request)], ["OK", "QUEUED"]);

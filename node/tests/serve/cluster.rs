@@ -68,7 +68,9 @@ fn cluster_slots_lists_primaries_first_and_only_usable_members() {
     let mut node = Node::primary();
     let port = node.port();
     let id = |serial: u32| format!("{serial:08x}{:032x}", 0xabc);
-    let (one, two, three) = (id(1), id(2), id(3));
+    let one = id(1);
+    let two = id(2);
+    let three = id(3);
     let mut client = node.connect();
     assert_eq!(
         client.ask("CLUSTER SLOTS"),

@@ -103,7 +103,8 @@ fn a_member_without_a_stable_address_lingers_for_the_full_time() {
 #[test]
 fn lettuce_is_disconnected_after_a_redirect_and_other_cluster_clients_are_not() {
     let mut node = with_stable_addresses();
-    let (mut lettuce, mut other) = (node.connect(), node.connect());
+    let mut lettuce = node.connect();
+    let mut other = node.connect();
     assert_eq!(lettuce.ask("CLIENT SETINFO LIB-NAME Lettuce"), "OK");
     node.publish_ring(|ring| ring.settings.quick_linger = true);
     node.hand_over();

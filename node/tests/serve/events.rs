@@ -51,7 +51,8 @@ fn prepare(mut client: Client, requests: &str) -> Client {
 fn set_events(cluster: &InProcessCluster, user: &str, letters: &str) {
     run(&mut proxied(cluster, 0, user), &format!("CONFIG SET notify-keyspace-events {letters}"));
     for member in &cluster.members {
-        let (mut client, expected) = (connect(member.port(), user), format!("[notify-keyspace-events {letters}]"));
+        let mut client = connect(member.port(), user);
+        let expected = format!("[notify-keyspace-events {letters}]");
         until("the setting has arrived", || client.ask("CONFIG GET notify-keyspace-events") == expected);
     }
 }
@@ -92,7 +93,8 @@ fn a_buckets_channels_are_private_unless_they_begin_with_its_name() {
 fn the_proxy_port_counts_the_subscribers_of_all_members() {
     let cluster = cluster("counts", STEADY);
     let subscribe = |member| prepare(proxied(&cluster, member, "default"), "SUBSCRIBE a; SSUBSCRIBE a; PSUBSCRIBE x*");
-    let (mut listeners, mut client) = ([0, 1, 2, 3].map(subscribe), proxied(&cluster, 1, "default"));
+    let mut listeners = [0, 1, 2, 3].map(subscribe);
+    let mut client = proxied(&cluster, 1, "default");
     for (request, push) in [("PUBLISH a x", "[message a x]"), ("SPUBLISH a x", "[smessage a x]")] {
         assert_eq!(client.ask(request), "4");
         listeners.iter_mut().for_each(|listener| assert_eq!(listener.reply(), push));

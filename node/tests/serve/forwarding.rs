@@ -103,7 +103,8 @@ pub fn until_blocked(node: &Node) {
 #[test]
 fn requests_at_a_replica_are_executed_by_the_primary() {
     let pair = Pair::new();
-    let (mut client, mut direct) = (pair.second.connect(), pair.first.connect());
+    let mut client = pair.second.connect();
+    let mut direct = pair.first.connect();
     assert_eq!(client.ask("SET a 1"), "OK");
     assert_eq!(direct.ask("INCR a"), "2");
     assert_eq!(client.ask("GET a"), "2");
@@ -176,7 +177,8 @@ fn a_pipeline_and_large_values_come_back_in_order() {
 #[test]
 fn transactions_and_watches_work_through_a_replica() {
     let pair = Pair::new();
-    let (mut client, mut direct) = (pair.second.connect(), pair.first.connect());
+    let mut client = pair.second.connect();
+    let mut direct = pair.first.connect();
     for words in ["WATCH a", "MULTI"] {
         assert_eq!(client.ask(words), "OK");
     }
@@ -216,7 +218,8 @@ fn a_transaction_may_be_larger_than_the_limit_on_requests_in_flight() {
 #[test]
 fn a_request_during_a_handover_is_executed_by_the_successor() {
     let mut pair = Pair::new();
-    let (mut here, mut there) = (pair.first.connect(), pair.second.connect());
+    let mut here = pair.first.connect();
+    let mut there = pair.second.connect();
     assert_eq!((here.ask("INCR a"), there.ask("INCR a")), ("1".into(), "2".into()));
     pair.begin_handover();
     here.send("INCR a").expect_silence();
@@ -232,7 +235,8 @@ fn a_request_during_a_handover_is_executed_by_the_successor() {
 #[test]
 fn a_transaction_that_was_begun_before_a_handover_is_executed_after_it() {
     let mut pair = Pair::new();
-    let (mut here, mut there) = (pair.first.connect(), pair.second.connect());
+    let mut here = pair.first.connect();
+    let mut there = pair.second.connect();
     assert_eq!(there.ask("GET a"), "nil", "it is forwarded from here on");
     for client in [&mut here, &mut there] {
         assert_eq!(client.ask("MULTI"), "OK");
@@ -355,7 +359,8 @@ fn a_write_that_was_executed_is_never_executed_again() {
 #[test]
 fn a_retired_member_forwards_for_active_clients_and_closes_them_when_they_pause() {
     let mut pair = Pair::new();
-    let (mut client, mut late) = (pair.first.connect(), pair.first.connect());
+    let mut client = pair.first.connect();
+    let mut late = pair.first.connect();
     assert_eq!(client.ask("INCR a"), "1");
     pair.hand_over();
     pair.retire_first(1_000);
@@ -473,7 +478,8 @@ fn a_retired_member_closes_jedis_connections_at_their_next_ping() {
 #[test]
 fn when_the_primary_dies_only_clients_with_unanswered_requests_are_closed() {
     let mut pair = Pair::new();
-    let (mut idle, mut waiting) = (pair.second.connect(), pair.second.connect());
+    let mut idle = pair.second.connect();
+    let mut waiting = pair.second.connect();
     assert_eq!(idle.ask("SET a 1"), "OK");
     waiting.send("BLPOP b 0");
     until_blocked(&pair.first);
@@ -528,7 +534,8 @@ fn requests_without_replies_are_read_no_faster_than_the_primary_executes_them() 
     until_blocked(&pair.first);
     // The primary has stopped reading, so after a while this member must stop reading too.
     client.stream.set_write_timeout(Some(Duration::from_millis(500))).unwrap();
-    let (value, mut written) = (vec![b'v'; 1 << 20], 0);
+    let value = vec![b'v'; 1 << 20];
+    let mut written = 0;
     while client.stream.write_all(&value).is_ok() {
         written += value.len();
         assert!(written < 256 << 20, "it takes everything");

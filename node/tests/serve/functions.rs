@@ -35,7 +35,8 @@ fn functions_are_called_by_name_alone_and_in_transactions() {
 #[test]
 fn an_endless_function_appears_in_function_stats_and_can_be_killed() {
     let node = node();
-    let (mut looping, mut other) = (node.connect(), node.connect());
+    let mut looping = node.connect();
+    let mut other = node.connect();
     let code = "#!lua name=endless\nredis.register_function('loop', function() while true do end end)";
     assert_eq!(load(&mut other, code), "endless");
     looping.send("FCALL loop 1 b").expect_silence();
@@ -58,7 +59,9 @@ fn clusterscan_continues_from_shard_to_shard() {
         let keys = keys.trim_matches('[').split(' ').filter(|key| !key.is_empty()).map(str::to_owned);
         (cursor.to_owned(), keys.collect())
     };
-    let (mut cursor, mut found, mut calls) = ("0".to_owned(), Vec::new(), 0);
+    let mut cursor = "0".to_owned();
+    let mut found = Vec::new();
+    let mut calls = 0;
     let moved = loop {
         let reply = client.ask(&format!("CLUSTERSCAN {cursor} COUNT 1"));
         if reply.starts_with('-') {

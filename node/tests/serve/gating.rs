@@ -22,7 +22,8 @@ fn moved() -> String {
 fn a_reply_waits_until_the_data_in_it_is_committed() {
     let mut node = Node::primary();
     node.publish(|state| state.committed = Seq(0));
-    let (mut writer, mut reader) = (node.connect(), node.connect());
+    let mut writer = node.connect();
+    let mut reader = node.connect();
     writer.send(&format!("INCR {KEY}")).expect_silence();
     node.until_executed(1);
     reader.send(&format!("GET {KEY}")).expect_silence();
@@ -141,7 +142,8 @@ fn reads_and_writes_executed_before_a_handover_keep_their_original_replies() {
 fn reads_of_an_aborted_handover_are_answered_by_the_same_member() {
     let mut node = Node::primary();
     node.publish(|state| state.committed = Seq(0));
-    let (mut reader, mut writer) = (node.connect(), node.connect());
+    let mut reader = node.connect();
+    let mut writer = node.connect();
     writer.send("INCR b").expect_silence();
     node.until_executed(1);
     reader.send("GET b").send("ECHO behind").expect_silence();
@@ -161,7 +163,8 @@ fn reads_of_an_aborted_handover_are_answered_by_the_same_member() {
 fn when_data_is_discarded_a_pending_write_is_disconnected_and_a_read_is_retried() {
     let mut node = Node::primary();
     node.publish(|state| state.committed = Seq(0));
-    let (mut writer, mut reader) = (node.connect(), node.connect());
+    let mut writer = node.connect();
+    let mut reader = node.connect();
     writer.send("INCR b").expect_silence();
     node.until_executed(1);
     reader.send("GET b").expect_silence();
@@ -180,7 +183,8 @@ fn when_data_is_discarded_a_pending_write_is_disconnected_and_a_read_is_retried(
 #[test]
 fn a_script_that_read_discarded_data_runs_again() {
     let mut node = Node::primary();
-    let (mut writer, mut reader) = (node.connect(), node.connect());
+    let mut writer = node.connect();
+    let mut reader = node.connect();
     let script: [&[u8]; 4] = [b"EVAL", b"return redis.call('GET', KEYS[1])", b"1", b"b"];
     assert_eq!(reader.send_args(&script).reply(), "nil", "from here on it is known");
     node.publish(|state| state.committed = Seq(1));
@@ -309,7 +313,8 @@ fn increments_count_once_through_many_changes_of_role() {
     let node = Arc::new(Mutex::new(node));
     let stop = Arc::new(AtomicBool::new(false));
     let publisher = {
-        let (node, stop) = (Arc::clone(&node), Arc::clone(&stop));
+        let node = Arc::clone(&node);
+        let stop = Arc::clone(&stop);
         std::thread::spawn(move || {
             let mut round = 0u64;
             while !stop.load(Ordering::Relaxed) {
@@ -366,7 +371,8 @@ fn increments_count_once_through_many_changes_of_role() {
 fn a_half_closed_client_gets_its_pending_replies() {
     let mut node = Node::with(|config| config.threads = 1);
     node.publish(|state| state.committed = Seq(0));
-    let (mut client, mut other) = (node.connect(), node.connect());
+    let mut client = node.connect();
+    let mut other = node.connect();
     client.send("SET b 1").send("GET b").half_close().expect_silence();
     assert_eq!(other.ask("PING"), "PONG");
     node.publish(|state| state.committed = Seq(1));
@@ -392,7 +398,8 @@ fn a_parked_request_is_not_executed_after_its_client_disconnects() {
 #[test]
 fn a_wait_command_during_a_handover_counts_the_former_primary_as_a_replica() {
     let mut node = Node::primary();
-    let (mut writer, mut reader) = (node.connect(), node.connect());
+    let mut writer = node.connect();
+    let mut reader = node.connect();
     assert_eq!(writer.ask("SET b 1"), "OK");
     writer.send("WAIT 1 0").expect_silence();
     node.hand_over();

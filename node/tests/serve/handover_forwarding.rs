@@ -31,7 +31,8 @@ fn client_of(pair: &Pair) -> Client {
 #[test]
 fn a_client_is_forwarded_after_a_handover_and_can_read_the_new_topology() {
     let mut pair = pair();
-    let (mut client, mut other) = (client_of(&pair), pair.first.connect());
+    let mut client = client_of(&pair);
+    let mut other = pair.first.connect();
     let id = client.ask("CLUSTER MYID");
     pair.begin_handover();
     client.send("INCR b").expect_silence();
@@ -84,7 +85,8 @@ fn send_mixed(client: &mut Client, rounds: i32, before: i32) -> Vec<String> {
     let round = |n: i32| {
         client.send("INCR b").send(&format!("CLUSTER KEYSLOT {{b}}{n}")).send(&format!("PING {n}"));
         client.send("MULTI").send("INCR b").send("EXEC").send("GET b");
-        let (first, second) = (before + 2 * n + 1, before + 2 * n + 2);
+        let first = before + 2 * n + 1;
+        let second = before + 2 * n + 2;
         let expected = [first.to_string(), "3300".into(), n.to_string(), "OK".into(), "QUEUED".into()];
         expected.into_iter().chain([format!("[{second}]"), second.to_string()])
     };
@@ -109,7 +111,8 @@ fn local_and_forwarded_replies_keep_their_order() {
 #[test]
 fn a_transaction_is_executed_as_a_whole_by_the_successor() {
     let mut pair = pair();
-    let (mut client, mut watching) = (client_of(&pair), client_of(&pair));
+    let mut client = client_of(&pair);
+    let mut watching = client_of(&pair);
     assert_eq!(watching.ask("WATCH b"), "OK");
     for client in [&mut client, &mut watching] {
         assert_eq!(client.ask("MULTI"), "OK");
@@ -151,7 +154,9 @@ fn a_forwarded_connection_executes_nothing_after_a_redirected_request() {
 #[test]
 fn blocking_commands_and_wait_are_answered_by_the_successor() {
     let mut pair = pair();
-    let (mut before, mut after, mut gone) = (client_of(&pair), client_of(&pair), client_of(&pair));
+    let mut before = client_of(&pair);
+    let mut after = client_of(&pair);
+    let mut gone = client_of(&pair);
     before.send("BLPOP {b}list 0");
     until_blocked(&pair.first);
     pair.hand_over();
@@ -246,7 +251,9 @@ fn reads_of_a_readonly_client_are_served_locally_instead_of_forwarded() {
 #[test]
 fn tracking_and_watching_clients_are_redirected_instead_of_forwarded() {
     let mut pair = pair();
-    let (mut tracking, mut watching, mut silent) = (client_of(&pair), client_of(&pair), client_of(&pair));
+    let mut tracking = client_of(&pair);
+    let mut watching = client_of(&pair);
+    let mut silent = client_of(&pair);
     tracking.ask("HELLO 3");
     assert_eq!(tracking.ask("CLIENT TRACKING ON"), "OK");
     assert_eq!(watching.ask("WATCH b"), "OK");
@@ -269,7 +276,8 @@ fn the_successor_executes_forwarded_requests_as_the_clients_user() {
         assert_eq!(admin.ask("ACL SETUSER ann on >pw ~* +@all -del"), "OK");
     }
     assert_eq!(pair.first.connect().ask("ACL SETUSER bob on >pw ~* +@all"), "OK");
-    let (mut ann, mut bob) = (pair.first.connect(), pair.first.connect());
+    let mut ann = pair.first.connect();
+    let mut bob = pair.first.connect();
     assert_eq!((ann.ask("AUTH ann pw"), bob.ask("AUTH bob pw")), ("OK".into(), "OK".into()));
     assert_eq!(ann.ask("CLIENT SETNAME shop"), "OK");
     pair.hand_over();
@@ -286,7 +294,8 @@ fn the_successor_executes_forwarded_requests_as_the_clients_user() {
 #[test]
 fn clients_do_not_notice_a_second_handover_either() {
     let mut pair = pair();
-    let (mut here, mut there) = (client_of(&pair), pair.second.connect());
+    let mut here = client_of(&pair);
+    let mut there = pair.second.connect();
     pair.hand_over();
     assert_eq!((here.ask("INCR b"), there.ask("INCR b")), ("1".into(), "2".into()));
     pair.publish_ring(|ring| {
@@ -307,7 +316,8 @@ fn clients_do_not_notice_a_second_handover_either() {
 #[test]
 fn clients_are_redirected_if_the_successor_cannot_be_reached() {
     let mut pair = pair();
-    let (mut client, mut forwarded) = (client_of(&pair), client_of(&pair));
+    let mut client = client_of(&pair);
+    let mut forwarded = client_of(&pair);
     pair.hand_over();
     assert_eq!(forwarded.ask("INCR b"), "1");
     let to = moved(&pair.second);
@@ -345,7 +355,8 @@ fn redirect_with_unreachable_successor() -> Duration {
         ring.members.get_mut(&OTHER.member).unwrap().present.as_mut().unwrap().address.client_port = port;
     });
     pair.hand_over();
-    let (moved, [first, others @ ..]) = (format!("-MOVED 3300 127.0.0.1:{port}"), &mut clients);
+    let moved = format!("-MOVED 3300 127.0.0.1:{port}");
+    let [first, others @ ..] = &mut clients;
     let began = Instant::now();
     assert_eq!(first.ask("INCR b"), moved);
     let waited = began.elapsed();
@@ -387,7 +398,8 @@ fn redirects_start_at_a_different_time_for_each_connection() {
     let mut pair = pair();
     let mut clients = [(); 16].map(|()| client_of(&pair));
     pair.hand_over();
-    let (began, mut redirected) = (Instant::now(), Vec::new());
+    let began = Instant::now();
+    let mut redirected = Vec::new();
     while redirected.len() < clients.len() {
         let age = began.elapsed();
         assert!(age < Duration::from_secs(17), "{redirected:?}");
@@ -397,6 +409,7 @@ fn redirects_start_at_a_different_time_for_each_connection() {
         redirected.resize(count, age);
         std::thread::sleep(Duration::from_millis(20));
     }
-    let (first, last) = (redirected[0], redirected[15]);
+    let first = redirected[0];
+    let last = redirected[15];
     assert!(first > Duration::from_secs(9) && last - first > Duration::from_secs(2), "{redirected:?}");
 }

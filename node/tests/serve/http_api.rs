@@ -95,9 +95,11 @@ fn every_member_serves_single_keys_and_batches_of_all_shards() {
 #[test]
 fn an_invalid_request_is_refused_as_a_whole_and_the_connection_stays_open() {
     let node = node_with(|config| config.limits.argument_bytes_max = 1 << 20);
-    let (mut client, mut resp) = (HttpClient::of(&node), node.connect());
+    let mut client = HttpClient::of(&node);
+    let mut resp = node.connect();
     assert_eq!([resp.send_args(&[b"SET", b"k", b"\xff"]).reply(), resp.ask("HSET {k}h f v")], ["OK", "1"]);
-    let (large, many) = ("x".repeat((1 << 20) + 1), serde_json::json!({ "keys": vec!["k"; 1_001] }).to_string());
+    let large = "x".repeat((1 << 20) + 1);
+    let many = serde_json::json!({ "keys": vec!["k"; 1_001] }).to_string();
     for (request, body, status) in [
         ("DELETE /keys/", "", 400),
         ("DELETE /keys", r#"{"keys":["b"]}"#, 400),
@@ -133,7 +135,8 @@ fn an_invalid_request_is_refused_as_a_whole_and_the_connection_stays_open() {
 #[test]
 fn each_request_has_its_own_user() {
     let node = node();
-    let (mut client, mut resp) = (HttpClient::of(&node), node.connect());
+    let mut client = HttpClient::of(&node);
+    let mut resp = node.connect();
     assert_eq!(resp.ask("ACL SETUSER reader on >secret ~* +@read"), "OK");
     node.shared.acl.set_passwords(["other"]);
     let [reader, wrong, default] =
@@ -158,7 +161,8 @@ fn each_request_has_its_own_user() {
 #[test]
 fn a_refill_is_stored_once_and_not_after_a_deletion() {
     let node = node();
-    let (mut client, mut other) = (HttpClient::of(&node), HttpClient::of(&node));
+    let mut client = HttpClient::of(&node);
+    let mut other = HttpClient::of(&node);
     let mut refill = || {
         let missed = client.send("GET /keys/k?fill=90", "");
         assert_eq!(missed.status, 404);

@@ -10,7 +10,8 @@ use super::harness::{Client, Node, SILENCE, TIMEOUT, until};
 #[test]
 fn connections_above_the_limit_are_refused_until_one_closes() {
     let node = Node::with(|config| config.limits.connections_max = 2);
-    let (mut one, mut two) = (node.connect(), node.connect());
+    let mut one = node.connect();
+    let mut two = node.connect();
     // Each connection may be accepted by a different thread, so make sure that both have been accepted.
     assert_eq!(one.ask("PING"), "PONG");
     assert_eq!(two.ask("PING"), "PONG");
@@ -136,7 +137,8 @@ fn send_all_then_read(client: &mut Client, requests: &[Vec<&[u8]>], reply_bytes:
 fn values_and_replies_of_forty_megabytes_pass() {
     let node = small_member();
     let mut client = node.connect();
-    let (big, small) = (vec![b'v'; 40_000_000], vec![b'v'; 100_000]);
+    let big = vec![b'v'; 40_000_000];
+    let small = vec![b'v'; 100_000];
     assert_eq!(client.send_args(&[b"SET", b"big", &big]).reply(), "OK");
     assert_eq!(client.ask("GET big").len(), big.len());
     let keys: Vec<String> = (0..400).map(|number| format!("key:{number}")).collect();
@@ -152,7 +154,8 @@ fn values_and_replies_of_forty_megabytes_pass() {
 
 #[test]
 fn a_long_pipeline_passes_whose_replies_are_read_at_its_end() {
-    let (node, pair) = (small_member(), Pair::new());
+    let node = small_member();
+    let pair = Pair::new();
     // With cluster mode off, a replica forwards the requests.
     for mut client in [node.connect(), pair.second.connect()] {
         const READS: usize = 150;

@@ -86,7 +86,8 @@ pub fn node_with_services(services: Services, configure: impl FnOnce(&mut ServeC
 #[test]
 fn items_are_the_strings_that_clients_of_resp_see() {
     let node = node();
-    let (mut client, mut resp) = (Memcached::of(&node), node.connect());
+    let mut client = Memcached::of(&node);
+    let mut resp = node.connect();
     assert_eq!(client.ask("set k 4294967295 100 2|41"), "STORED");
     assert_eq!((resp.ask("INCR k"), resp.ask("EXPIRE k 200 XX")), ("42".into(), "1".into()));
     assert_eq!(client.ask("get k"), "VALUE k 4294967295 2|42|END");
@@ -101,7 +102,8 @@ fn items_are_the_strings_that_clients_of_resp_see() {
 #[test]
 fn every_write_in_either_protocol_invalidates_the_cas_value() {
     let node = node();
-    let (mut client, mut resp) = (Memcached::of(&node), node.connect());
+    let mut client = Memcached::of(&node);
+    let mut resp = node.connect();
     for is_by_resp in [false, true] {
         for change in ["APPEND k 0", "INCR k", "SET k 1", "SETRANGE k 0 2", "SETBIT k 7 0", "INCRBYFLOAT k 1"] {
             let stored = if is_by_resp { resp.ask("SET k 1") } else { client.ask("set k 0 0 1|1") };
@@ -119,7 +121,8 @@ fn every_write_in_either_protocol_invalidates_the_cas_value() {
 #[test]
 fn rename_and_copy_do_not_carry_the_cas_value_over() {
     let node = node();
-    let (mut client, mut resp) = (Memcached::of(&node), node.connect());
+    let mut client = Memcached::of(&node);
+    let mut resp = node.connect();
     for change in ["RENAME {k}2 k", "COPY {k}2 k REPLACE"] {
         assert_eq!(client.ask("ms k 1 E7|a|ms {k}2 1 E7 F5|b"), "HD|HD");
         assert!(!resp.ask(change).starts_with('-'));
@@ -130,7 +133,8 @@ fn rename_and_copy_do_not_carry_the_cas_value_over() {
 #[test]
 fn a_cas_value_is_invalid_once_its_item_is_flushed() {
     let cluster = InProcessCluster::new("memcached-ends", Shape { shards: 1, members: 1, copies: 1, ..SHAPE });
-    let (mut client, mut resp) = (Memcached::at(&cluster.members[0]), Client::connect(cluster.members[0].port()));
+    let mut client = Memcached::at(&cluster.members[0]);
+    let mut resp = Client::connect(cluster.members[0].port());
     assert_eq!(resp.ask("SET k old EX 500 TAGS 1 row"), "OK");
     assert_eq!(client.ask("mg k R900"), "HD", "its refill would outlast a flush of the tag");
     let cas = client.cas_of("k");
@@ -170,7 +174,9 @@ fn requests_that_had_to_wait_hold_no_more_memory_than_others() {
 #[test]
 fn a_refill_never_brings_back_what_was_deleted() {
     let node = node();
-    let (mut winner, mut other, mut resp) = (Memcached::of(&node), Memcached::of(&node), node.connect());
+    let mut winner = Memcached::of(&node);
+    let mut other = Memcached::of(&node);
+    let mut resp = node.connect();
     assert_eq!((winner.ask("mg k v N90"), other.ask("mg k v N90|get k")), ("VA 0 W|".into(), "VA 0 Z||END".into()));
     assert_eq!(resp.ask("GETEX k FILL 9"), "[nil nil]", "one client refills, whichever protocol it speaks");
     assert_eq!(winner.ask("set k 0 0 3|new|get k|delete k"), "STORED|VALUE k 0 3|new|END|DELETED");
@@ -189,7 +195,8 @@ fn a_refill_never_brings_back_what_was_deleted() {
 #[test]
 fn a_stale_item_is_read_while_one_client_refills_it() {
     let node = node();
-    let (mut winner, mut other) = (Memcached::of(&node), Memcached::of(&node));
+    let mut winner = Memcached::of(&node);
+    let mut other = Memcached::of(&node);
     assert_eq!(other.ask("ms k 3 F7 T100|old"), "HD");
     let before = other.cas_of("k");
     assert_eq!((other.ask("md k I"), winner.ask("mg k v f")), ("HD".into(), "VA 3 f7 X W|old".into()));
@@ -316,7 +323,8 @@ fn pipelines_are_executed_once_and_in_order_while_primaries_change_and_slots_mov
     let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
         for (number, member) in cluster.members.iter().enumerate() {
-            let (mut client, is_over) = (Memcached::at(member), &is_over);
+            let mut client = Memcached::at(member);
+            let is_over = &is_over;
             scope.spawn(move || {
                 let keys = ["a", "b", "c"].map(|tag| format!("{{{tag}}}{number}"));
                 keys.iter().for_each(|key| assert_eq!(client.ask(&format!("set {key} 0 0 1|0")), "STORED"));

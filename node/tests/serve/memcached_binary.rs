@@ -97,7 +97,8 @@ fn port_of(node: &Node) -> u16 {
 #[test]
 fn a_session_is_locked_written_read_and_unlocked() {
     let node = node();
-    let (mut client, mut text) = (BinaryClient::connect(port_of(&node)), Memcached::connect(port_of(&node)));
+    let mut client = BinaryClient::connect(port_of(&node));
+    let mut text = Memcached::connect(port_of(&node));
     let lock = "{k} any\r\nbytes";
     assert_eq!([0, 1].map(|_| client.ask(ADD, &[0; 8], lock, "1")), ["", "0x02"]);
     assert_eq!(client.ask(SET, &[0, 0, 1, 0, 0, 0, 9, 0], "k", "cart"), "");
@@ -168,7 +169,8 @@ fn stats_count_each_command_once_over_all_shards_and_for_its_own_bucket() {
         until("the member knows it", || Client::connect(member.port()).ask(&format!("AUTH shop {PASSWORD}")) == "OK");
     }
     let ports = [0, 1].map(|index| cluster.members[index].serving().memcached_port().unwrap());
-    let (mut text, mut shop) = (Memcached::connect(ports[0]), BinaryClient::connect(ports[1]));
+    let mut text = Memcached::connect(ports[0]);
+    let mut shop = BinaryClient::connect(ports[1]);
     assert_eq!(shop.log_in("shop", PASSWORD), "Authenticated");
     // Each shard has one of these keys.
     for key in ["a", "b"] {

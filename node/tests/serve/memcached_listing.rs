@@ -34,7 +34,8 @@ fn log_in(client: &mut Memcached, user: &str, password: &str) {
 #[test]
 fn each_listing_has_memcacheds_format() {
     let node = sole_node();
-    let (mut client, mut resp) = (Memcached::of(&node), node.connect());
+    let mut client = Memcached::of(&node);
+    let mut resp = node.connect();
     assert_eq!(client.ask("stats items|stats cachedump 1 0|lru_crawler metadump all"), "END|END|END");
     assert_eq!(client.ask("ms a/%~_.-*é 2 E7 T2100000000|xy|ms YSBi 1 b E8|x"), "HD|HD");
     for request in ["SET plain abc", "HSET hash f v", &format!("SET {} v", "k".repeat(251))] {
@@ -92,7 +93,8 @@ fn a_listing_has_only_the_keys_that_its_user_may_read() {
         assert_eq!(resp.ask(request), "OK");
     }
     node.shared.acl.set_passwords(["other"]);
-    let (mut some, mut none) = (Memcached::of(&node), Memcached::of(&node));
+    let mut some = Memcached::of(&node);
+    let mut none = Memcached::of(&node);
     assert_eq!(some.send("lru_crawler metadump all").line(), "CLIENT_ERROR unauthenticated");
     log_in(&mut some, "some", "secret");
     assert_eq!(some.ask("lru_crawler mgdump all|stats cachedump 1 1"), "mg k|EN|ITEM k [1 b; 0 s]|END");

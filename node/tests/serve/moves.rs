@@ -55,7 +55,8 @@ fn requests_wait_for_incoming_slots() {
     assert_eq!(node.connect().ask("GET a"), "-MOVED 15495 127.0.0.1:7003");
     let incoming = SlotRange::new(15_000, 15_999).unwrap();
     node.park_slots(&[incoming]);
-    let (mut client, mut with_transaction) = (node.connect(), node.connect());
+    let mut client = node.connect();
+    let mut with_transaction = node.connect();
     client.send("SET a 1").expect_silence();
     assert_eq!((with_transaction.ask("MULTI"), with_transaction.ask("INCR a")), ("OK".into(), "QUEUED".into()));
     with_transaction.send("EXEC").expect_silence();
@@ -87,7 +88,8 @@ fn a_blocked_client_is_redirected_when_its_slot_migrates() {
 #[test]
 fn a_transaction_on_migrated_slots_is_redirected_and_one_that_watched_them_is_aborted() {
     let mut node = Node::primary();
-    let (mut there, mut here) = (node.connect(), node.connect());
+    let mut there = node.connect();
+    let mut here = node.connect();
     for (client, key) in [(&mut there, "b"), (&mut here, "c")] {
         assert_eq!(client.ask("WATCH b"), "OK");
         client.ask("MULTI");

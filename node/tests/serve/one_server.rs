@@ -81,7 +81,9 @@ fn a_failing_hello_is_answered_without_forwarding() {
 #[test]
 fn clients_are_listed_and_closed_through_any_member() {
     let pair = pair();
-    let (mut one, mut other, mut admin) = (pair.first.connect(), pair.second.connect(), pair.second.connect());
+    let mut one = pair.first.connect();
+    let mut other = pair.second.connect();
+    let mut admin = pair.second.connect();
     one.ask("CLIENT SETNAME one");
     other.ask("CLIENT SETNAME other");
     let ids = [one.ask("CLIENT ID"), other.ask("CLIENT ID")];
@@ -188,7 +190,9 @@ fn a_message_that_reaches_the_next_primary_late_is_not_repeated() {
 #[test]
 fn tracking_clients_at_any_member_get_invalidations() {
     let mut pair = pair();
-    let (mut cache, mut old, mut listener) = (resp3(&pair.second), pair.second.connect(), pair.second.connect());
+    let mut cache = resp3(&pair.second);
+    let mut old = pair.second.connect();
+    let mut listener = pair.second.connect();
     assert_eq!(cache.ask("CLIENT TRACKING ON BCAST PREFIX a"), "OK");
     let id = listener.ask("CLIENT ID");
     assert_eq!(listener.ask("SUBSCRIBE __redis__:invalidate"), "[subscribe __redis__:invalidate 1]");
@@ -234,7 +238,8 @@ fn keyspace_notifications_arrive_through_any_member() {
 #[test]
 fn connection_state_carries_over_to_the_next_primary() {
     let mut pair = pair();
-    let (mut here, mut there) = (pair.first.connect(), pair.second.connect());
+    let mut here = pair.first.connect();
+    let mut there = pair.second.connect();
     for client in [&mut here, &mut there] {
         assert_eq!(client.ask("GET a"), "nil");
         assert_eq!(client.ask("CLIENT SETNAME shop"), "OK");
@@ -259,7 +264,9 @@ fn logged_in_clients_survive_a_handover_after_a_password_change() {
         }
     };
     passwords(&pair, "old");
-    let (mut here, mut there, mut logged_out) = (pair.first.connect(), pair.second.connect(), pair.second.connect());
+    let mut here = pair.first.connect();
+    let mut there = pair.second.connect();
+    let mut logged_out = pair.second.connect();
     for client in [&mut here, &mut there] {
         assert_eq!(client.ask("AUTH old"), "OK");
         assert_eq!(client.ask("GET a"), "nil");

@@ -56,7 +56,8 @@ fn a_subscription_covers_the_writes_after_it_and_none_before_it() {
 fn a_lost_read_is_not_repeated_after_the_write_that_followed_it() {
     let mut node = proxying_node();
     node.publish(|state| state.committed = Seq(0));
-    let (mut other, mut client) = (proxy_client(&node), proxy_client(&node));
+    let mut other = proxy_client(&node);
+    let mut client = proxy_client(&node);
     other.send("SET b 1");
     node.until_executed(1);
     // Unlike GET, this read always uses the pool.
@@ -79,7 +80,8 @@ fn a_waitaof_closes_a_connection_that_has_outlived_a_loss_of_writes() {
 #[test]
 fn a_pipeline_whose_replies_exceed_the_clients_memory_can_be_read_late() {
     let node = proxying_node();
-    let (mut client, page) = (proxy_client(&node), "x".repeat(100_000));
+    let mut client = proxy_client(&node);
+    let page = "x".repeat(100_000);
     assert_eq!(node.connect().ask("CONFIG SET maxmemory-clients 64mb"), "OK");
     assert_eq!(client.ask(&format!("SET b {page}")), "OK");
     // The second round follows short replies, which have raised the limit on requests in flight to its maximum.
@@ -116,7 +118,8 @@ fn a_pipeline_is_served_to_its_end_after_the_client_stops_sending() {
 fn a_write_that_is_stuck_on_a_stopped_disk_does_not_block_other_clients() {
     let mut node = proxying_node();
     node.publish(|state| state.committed = Seq(0));
-    let (mut writer, mut reader) = (proxy_client(&node), proxy_client(&node));
+    let mut writer = proxy_client(&node);
+    let mut reader = proxy_client(&node);
     writer.send("SET b 1");
     node.until_executed(1);
     reader.send("STRLEN b").expect_silence();

@@ -100,7 +100,9 @@ fn a_scan_finds_every_key_once_although_slots_move() {
         client.send(&format!("SET {key} 1"));
     }
     assert!(expected.iter().all(|_| client.reply() == "OK"));
-    let (mut cursor, mut found, mut calls) = ("0".to_owned(), Vec::new(), 0);
+    let mut cursor = "0".to_owned();
+    let mut found = Vec::new();
+    let mut calls = 0;
     loop {
         let reply = client.ask(&format!("SCAN {cursor} COUNT 20"));
         let (next, keys) = reply.trim_matches(['[', ']']).split_once(" [").unwrap();
@@ -146,8 +148,8 @@ fn replies_of_all_shards_come_in_the_order_of_the_requests() {
 #[test]
 fn transactions_are_limited_to_one_slot() {
     let cluster = cluster("transactions");
-    let (mut client, mut other) =
-        (Client::connect(cluster.members[0].proxy_port()), Client::connect(cluster.members[5].proxy_port()));
+    let mut client = Client::connect(cluster.members[0].proxy_port());
+    let mut other = Client::connect(cluster.members[5].proxy_port());
     for key in KEYS {
         assert_eq!(client.ask("MULTI"), "OK");
         assert_eq!(client.ask(&format!("SET {key} 1")), "QUEUED");
@@ -193,7 +195,9 @@ fn transactions_are_limited_to_one_slot() {
 fn blocked_clients_and_subscribers_do_not_delay_others() {
     let cluster = cluster("waiting");
     let port = cluster.members[2].proxy_port();
-    let (mut blocked, mut listener, mut client) = (Client::connect(port), Client::connect(port), Client::connect(port));
+    let mut blocked = Client::connect(port);
+    let mut listener = Client::connect(port);
+    let mut client = Client::connect(port);
     assert_eq!(listener.ask("SUBSCRIBE news"), "[subscribe news 1]");
     for key in KEYS {
         blocked.send(&format!("BLPOP {{{key}}}list 0"));
@@ -236,7 +240,8 @@ fn no_request_overtakes_one_that_was_sent_with_other_connection_settings() {
     let cluster = cluster("terms");
     let port = cluster.members[2].proxy_port();
     let (_looping, other) = loop_at_b(port);
-    let (mut client, mut direct) = (Client::connect(port), Client::connect(cluster.primary_of(ShardId(0)).port()));
+    let mut client = Client::connect(port);
+    let mut direct = Client::connect(cluster.primary_of(ShardId(0)).port());
     client.send("SET b 1").send("CLIENT NO-TOUCH ON").send(&format!("INCR {other}"));
     client.expect_silence();
     assert_eq!(direct.ask(&format!("GET {other}")), "nil", "the request before it was not executed");
@@ -250,9 +255,11 @@ fn plain_clients_notice_no_handover() {
     let stop = Arc::new(AtomicBool::new(false));
     let writers: Vec<_> = (0..12)
         .map(|number| {
-            let (stop, port) = (Arc::clone(&stop), cluster.members[number % 6].proxy_port());
+            let stop = Arc::clone(&stop);
+            let port = cluster.members[number % 6].proxy_port();
             std::thread::spawn(move || {
-                let (mut client, mut rounds) = (Client::connect(port), 0_u64);
+                let mut client = Client::connect(port);
+                let mut rounds = 0_u64;
                 while !stop.load(Ordering::Relaxed) {
                     rounds += 1;
                     // Half of the clients send one request at a time, and the others pipeline.

@@ -148,7 +148,8 @@ fn a_subscriber_loses_no_message_while_it_is_blocked() {
 #[test]
 fn forwarding_by_a_replica_shows_neither_in_replies_nor_in_monitor() {
     let pair = Pair::with(|_| {});
-    let (mut monitor, mut client) = (pair.first.connect(), pair.second.connect());
+    let mut monitor = pair.first.connect();
+    let mut client = pair.second.connect();
     assert_eq!([monitor.ask("MONITOR"), client.ask("GET k")], ["OK", "nil"]);
     assert!(monitor.reply().ends_with(r#""GET" "k""#));
     client.send("MULTI").send("CLIENT REPLY OFF").send("EXEC").send("PING");

@@ -12,7 +12,9 @@ use super::harness::Node;
 #[test]
 fn a_message_reaches_channels_and_patterns_in_either_protocol() {
     let node = Node::primary();
-    let (mut resp2, mut resp3, mut publisher) = (node.connect(), node.connect(), node.connect());
+    let mut resp2 = node.connect();
+    let mut resp3 = node.connect();
+    let mut publisher = node.connect();
     assert_eq!(resp2.ask("SUBSCRIBE news other"), "[subscribe news 1]");
     assert_eq!(resp2.reply(), "[subscribe other 2]");
     assert!(resp3.ask("HELLO 3").contains("proto 3"));
@@ -33,7 +35,8 @@ fn a_message_reaches_channels_and_patterns_in_either_protocol() {
 #[test]
 fn a_resp2_subscriber_is_limited_to_pubsub_commands_and_a_resp3_subscriber_is_not() {
     let node = Node::primary();
-    let (mut resp2, mut resp3) = (node.connect(), node.connect());
+    let mut resp2 = node.connect();
+    let mut resp3 = node.connect();
     assert_eq!(resp2.ask("SUBSCRIBE a"), "[subscribe a 1]");
     assert_eq!(
         resp2.ask("GET b"),
@@ -66,7 +69,8 @@ fn subscriptions_end_with_their_connection() {
 #[test]
 fn a_transaction_publishes_when_it_is_executed() {
     let node = Node::primary();
-    let (mut subscriber, mut publisher) = (node.connect(), node.connect());
+    let mut subscriber = node.connect();
+    let mut publisher = node.connect();
     subscriber.ask("SUBSCRIBE a");
     for (line, reply) in [("MULTI", "OK"), ("SET b 1", "QUEUED"), ("PUBLISH a x", "QUEUED")] {
         assert_eq!(publisher.ask(line), reply);
@@ -93,7 +97,8 @@ fn a_transaction_publishes_when_it_is_executed() {
 #[test]
 fn shard_channels_are_served_by_the_owner_of_their_slot() {
     let mut node = Node::primary();
-    let (mut subscriber, mut publisher) = (node.connect(), node.connect());
+    let mut subscriber = node.connect();
+    let mut publisher = node.connect();
     assert_eq!(subscriber.ask("SSUBSCRIBE b {b}2"), "[ssubscribe b 1]");
     assert_eq!(subscriber.reply(), "[ssubscribe {b}2 2]");
     assert_eq!(publisher.ask("SPUBLISH b x"), "1");
@@ -116,7 +121,8 @@ fn shard_channels_are_served_by_the_owner_of_their_slot() {
 #[test]
 fn subscribers_of_a_retired_member_get_all_messages_until_it_exits() {
     let mut node = Node::primary();
-    let (mut subscriber, mut late) = (node.connect(), node.connect());
+    let mut subscriber = node.connect();
+    let mut late = node.connect();
     subscriber.ask("SUBSCRIBE a");
     subscriber.ask("SSUBSCRIBE b");
     node.hand_over_in_ring();
@@ -142,7 +148,8 @@ fn subscribers_of_a_retired_member_get_all_messages_until_it_exits() {
 #[test]
 fn a_retired_member_redirects_its_subscribers_before_it_exits() {
     let mut node = Node::primary();
-    let (mut subscriber, mut other) = (node.connect(), node.connect());
+    let mut subscriber = node.connect();
+    let mut other = node.connect();
     subscriber.ask("SUBSCRIBE foo");
     other.ask("CLIENT SETINFO lib-name node-redis");
     other.ask("SUBSCRIBE foo");
@@ -180,7 +187,8 @@ fn a_subscriber_that_also_sends_requests_is_closed_only_in_a_pause() {
         node.hand_over();
         client.stream.set_read_timeout(Some(super::harness::TIMEOUT)).unwrap();
         for _ in 0..100 {
-            let (sent, mut reply) = (Instant::now(), [0; 7]);
+            let sent = Instant::now();
+            let mut reply = [0; 7];
             if client.stream.write_all(b"ECHO x\r\n").and_then(|()| client.stream.read_exact(&mut reply)).is_err() {
                 assert!(last_sent.elapsed() >= Duration::from_millis(90), "it was sent away at work");
                 return false;
@@ -198,7 +206,8 @@ fn a_subscriber_that_also_sends_requests_is_closed_only_in_a_pause() {
 #[test]
 fn subscribers_of_the_booksleeve_channel_are_notified_of_role_changes() {
     let mut node = Node::primary();
-    let (mut listener, mut other) = (node.connect(), node.connect());
+    let mut listener = node.connect();
+    let mut other = node.connect();
     listener.ask("SUBSCRIBE __Booksleeve_MasterChanged");
     other.ask("PSUBSCRIBE *");
     node.publish_ring(|_| {});
@@ -225,7 +234,8 @@ fn publishing_counts_as_use_of_the_member() {
 #[test]
 fn keyspace_subscribers_are_disconnected_after_a_handover() {
     let mut node = Node::primary();
-    let (mut listener, mut subscriber) = (node.connect(), node.connect());
+    let mut listener = node.connect();
+    let mut subscriber = node.connect();
     listener.ask("PSUBSCRIBE __keyevent@0__:*");
     subscriber.ask("SUBSCRIBE a");
     node.hand_over();
@@ -270,7 +280,8 @@ fn messages_from_other_members_are_delivered() {
 #[test]
 fn a_subscriber_that_does_not_read_is_closed_and_others_get_everything() {
     let node = Node::with(|config| config.limits.messages.hard_bytes = 1 << 20);
-    let (mut slow, mut publisher) = (node.connect(), node.connect());
+    let mut slow = node.connect();
+    let mut publisher = node.connect();
     slow.ask("SUBSCRIBE a");
     let payload = vec![b'x'; 100_000];
     let mut reached = String::new();

@@ -57,7 +57,8 @@ fn transactions_and_scripts_use_tokens_and_never_wait() {
 #[test]
 fn a_user_who_may_not_write_a_key_neither_holds_nor_stores_its_refill() {
     let node = Node::primary();
-    let (mut admin, mut reader) = (node.connect(), node.connect());
+    let mut admin = node.connect();
+    let mut reader = node.connect();
     assert_eq!(admin.ask("ACL SETUSER reader on nopass +@all %R~*"), "OK");
     assert_eq!(reader.ask("AUTH reader any"), "OK");
     assert!(reader.ask(GET_TOKEN).starts_with("-NOPERM"));
@@ -69,7 +70,8 @@ fn a_user_who_may_not_write_a_key_neither_holds_nor_stores_its_refill() {
 #[test]
 fn with_cluster_mode_off_a_forwarded_wait_continues_at_the_next_primary() {
     let mut pair = Pair::with(|_| {});
-    let (mut holder, mut waiter) = (pair.first.connect(), pair.second.connect());
+    let mut holder = pair.first.connect();
+    let mut waiter = pair.second.connect();
     assert_eq!([holder.ask("SELECT 3"), waiter.ask("SELECT 3")], ["OK"; 2]);
     token_in(&holder.ask(GET_TOKEN));
     waiter.send(GET_TOKEN);
@@ -86,7 +88,9 @@ fn with_cluster_mode_off_a_forwarded_wait_continues_at_the_next_primary() {
 /// Moves the key to another member and back, and checks that older tokens are refused. The key is deleted while the
 /// other member serves it, which leaves no record for the first member. Both clients connect to `port`.
 fn check_round_trip(cluster: &InProcessCluster, port: u16, there: impl Fn(), back: impl Fn()) {
-    let (mut holder, mut waiter, home) = (Client::connect(port), Client::connect(port), cluster.primary_of(FIRST));
+    let mut holder = Client::connect(port);
+    let mut waiter = Client::connect(port);
+    let home = cluster.primary_of(FIRST);
     let before = token_in(&holder.ask(GET_TOKEN));
     waiter.send(GET_TOKEN);
     until("it waits", || home.engine.lanes.waiter_count() == 1);

@@ -125,7 +125,8 @@ fn time_is_constant_within_a_script_and_has_microsecond_resolution() {
 #[test]
 fn scripts_run_in_transactions_and_publish() {
     let node = Node::primary();
-    let (mut client, mut subscriber) = (node.connect(), node.connect());
+    let mut client = node.connect();
+    let mut subscriber = node.connect();
     subscriber.ask("SUBSCRIBE a");
     client.ask("MULTI");
     client.ask("SET b 5");
@@ -144,7 +145,8 @@ fn scripts_run_in_transactions_and_publish() {
 #[test]
 fn scripts_publish_to_the_channels_of_their_shard() {
     let node = Node::primary();
-    let (mut client, mut subscriber) = (node.connect(), node.connect());
+    let mut client = node.connect();
+    let mut subscriber = node.connect();
     subscriber.ask("SSUBSCRIBE b");
     let body = "return redis.call('SPUBLISH', KEYS[1], ARGV[1])";
     assert_eq!(eval(&mut client, body, &["1", "b", "x"]), "1");
@@ -180,7 +182,8 @@ fn scripts_can_call_info() {
 #[test]
 fn a_script_unblocks_blocked_clients_and_never_blocks_itself() {
     let node = Node::primary();
-    let (mut waiting, mut client) = (node.connect(), node.connect());
+    let mut waiting = node.connect();
+    let mut client = node.connect();
     waiting.send("BLPOP b 0");
     waiting.expect_silence();
     assert_eq!(eval(&mut client, "return redis.call('RPUSH', KEYS[1], 'x')", &["1", "b"]), "1");
@@ -212,7 +215,8 @@ fn a_script_waits_for_its_commit_and_is_redirected_after_a_handover() {
 #[test]
 fn a_script_whose_reply_takes_forever_to_encode_causes_busy_and_can_be_killed() {
     let node = one_thread(50);
-    let (mut client, mut other) = (node.connect(), node.connect());
+    let mut client = node.connect();
+    let mut other = node.connect();
     let body = "local t = {} for i = 1, 60 do t = {t, t} end return t";
     client.send_args(&[b"EVAL", body.as_bytes(), b"1", b"b"]);
     until_reply(&mut other, "GET b", &format!("-{BUSY}"));
@@ -233,7 +237,9 @@ fn one_thread(busy_reply_threshold_ms: u64) -> Node {
 #[test]
 fn an_endless_script_blocks_only_clients_that_need_its_keys_until_it_is_killed() {
     let node = one_thread(0);
-    let (mut looping, mut other, mut waiting) = (node.connect(), node.connect(), node.connect());
+    let mut looping = node.connect();
+    let mut other = node.connect();
+    let mut waiting = node.connect();
     assert_eq!(other.ask("SET 2 1"), "OK");
     looping.send_args(&[b"EVAL", b"while true do end", b"1", b"b"]).expect_silence();
     for count in 2..100 {
@@ -332,7 +338,8 @@ fn a_thread_runs_four_scripts_at_once_and_a_fifth_gets_busy() {
 #[test]
 fn a_script_that_has_written_is_not_killed_and_its_effects_are_one_record() {
     let node = one_thread(50);
-    let (mut looping, mut other) = (node.connect(), node.connect());
+    let mut looping = node.connect();
+    let mut other = node.connect();
     let body: &[u8] = b"redis.call('SET', KEYS[1], 1) for i = 1, 1e8 do end return redis.call('INCR', KEYS[1])";
     looping.send_args(&[b"EVAL", body, b"1", b"b"]).expect_silence();
     assert!(other.ask("SCRIPT KILL").starts_with("-UNKILLABLE "));
@@ -345,7 +352,8 @@ fn a_script_that_has_written_is_not_killed_and_its_effects_are_one_record() {
 #[test]
 fn a_script_that_has_not_written_does_not_delay_a_handover() {
     let mut node = one_thread(5_000);
-    let (mut looping, mut transaction) = (node.connect(), node.connect());
+    let mut looping = node.connect();
+    let mut transaction = node.connect();
     looping.send_args(&[b"EVAL", b"while true do end", b"1", b"b"]).expect_silence();
     until("the script is running", || node.engine.barrier() == Err(LaneBusy));
     node.publish(|state| state.phase = Phase::Frozen);
@@ -444,7 +452,8 @@ fn loaded_scripts_take_a_quarter_of_the_memory_at_most() {
 #[test]
 fn client_pause_write_delays_only_scripts_that_may_write() {
     let node = Node::primary();
-    let (mut admin, mut client) = (node.connect(), node.connect());
+    let mut admin = node.connect();
+    let mut client = node.connect();
     assert_eq!(admin.ask("CLIENT PAUSE 600000 WRITE"), "OK");
     let body = b"#!lua flags=no-writes\nreturn 1";
     assert_eq!(client.send_args(&[b"EVAL", body, b"0"]).reply(), "1");
@@ -457,7 +466,9 @@ fn client_pause_write_delays_only_scripts_that_may_write() {
 #[test]
 fn watch_waits_for_a_script_and_only_a_later_write_aborts_the_transaction() {
     let node = one_thread(0);
-    let (mut looping, mut other, mut watching) = (node.connect(), node.connect(), node.connect());
+    let mut looping = node.connect();
+    let mut other = node.connect();
+    let mut watching = node.connect();
     for (meanwhile, outcome) in [("GET {b}mine", "[1]"), ("DEL {b}mine", "nil")] {
         looping.send_args(&[b"EVAL", b"while true do end", b"1", b"b"]);
         until("the script holds the lane", || node.engine.lanes.is_any_suspended());

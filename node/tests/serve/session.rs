@@ -49,7 +49,8 @@ fn auth_fails_if_no_password_is_set() {
 #[test]
 fn connections_can_be_named_listed_and_killed() {
     let node = Node::primary();
-    let (mut one, mut two) = (node.connect(), node.connect());
+    let mut one = node.connect();
+    let mut two = node.connect();
     assert_eq!(one.ask("CLIENT SETNAME worker"), "OK");
     assert_eq!(one.ask("CLIENT SETINFO LIB-NAME redis-py"), "OK");
     assert_eq!(one.ask("CLIENT SETINFO LIB-VER 8.1"), "OK");

@@ -98,7 +98,8 @@ fn a_new_member_has_the_settings_before_it_serves_its_first_client() {
 #[test]
 fn two_concurrent_config_sets_both_succeed() {
     let mut cluster = PairWithFakeLeader::new();
-    let (mut one, mut other) = (cluster.pair.first.connect(), cluster.pair.second.connect());
+    let mut one = cluster.pair.first.connect();
+    let mut other = cluster.pair.second.connect();
     one.send("CONFIG SET notify-keyspace-events Ex");
     other.send("CONFIG SET timeout 100");
     // Both proposals are based on the same ring, so one of them is rejected and proposed again.
@@ -182,7 +183,8 @@ fn all_settings_of_a_transaction_reach_the_ring_even_if_it_has_no_leader_at_firs
     assert_eq!(set_in_transaction(&mut client, &["timeout 900", "notify-keyspace-events Ex"]), "[OK OK]");
     cluster.proposals.recv_timeout(TIMEOUT).unwrap().1(ProposalOutcome::Unknown);
     let stale = cluster.proposals.recv_timeout(TIMEOUT).unwrap();
-    let (if_version, settings) = (cluster.ring().config.version, [("hz".to_owned(), "10".to_owned())].into());
+    let if_version = cluster.ring().config.version;
+    let settings = [("hz".to_owned(), "10".to_owned())].into();
     cluster.decide((Command::Config(ConfigChange { if_version, author: Author::Client, settings }), Box::new(drop)));
     cluster.decide(stale);
     cluster.decide_until("timeout", "900");

@@ -20,7 +20,8 @@ fn change(cluster: &mut PairWithFakeLeader, client: &mut Client, words: &str) ->
 /// Sets the users that the `CacheCluster` defines.
 fn set_resource_users(cluster: &mut PairWithFakeLeader, users: &[(&str, &str)]) {
     let users = users.iter().map(|(name, rules)| ((*name).to_owned(), UserRules((*rules).to_owned())));
-    let (if_version, author) = (cluster.ring().users.version, Author::Resource);
+    let if_version = cluster.ring().users.version;
+    let author = Author::Resource;
     let change = UsersChange { if_version, author, users: users.collect(), deleted: Default::default() };
     let next = cluster.ring().apply(&Command::Users(change)).unwrap();
     cluster.publish(&next);
@@ -29,7 +30,8 @@ fn set_resource_users(cluster: &mut PairWithFakeLeader, users: &[(&str, &str)]) 
 #[test]
 fn a_user_created_at_one_member_can_log_in_at_all() {
     let mut cluster = PairWithFakeLeader::new();
-    let (mut here, mut there) = (cluster.pair.first.connect(), cluster.pair.second.connect());
+    let mut here = cluster.pair.first.connect();
+    let mut there = cluster.pair.second.connect();
     assert_eq!(change(&mut cluster, &mut here, "SETUSER ann on >old ~k* &* +@all"), "OK");
     until_reply(&mut there, "AUTH ann old", "OK");
     assert_eq!((there.ask("ACL WHOAMI"), there.ask("SET k v")), ("ann".into(), "OK".into()));
@@ -54,7 +56,8 @@ fn a_user_deleted_at_one_member_is_deleted_at_all() {
     let mut admin = cluster.pair.first.connect();
     assert_eq!(change(&mut cluster, &mut admin, "SETUSER ann on nopass ~* +@all"), "OK");
     assert_eq!(change(&mut cluster, &mut admin, "SETUSER bob on nopass ~* +@all"), "OK");
-    let (mut ann, mut bob) = (cluster.pair.second.connect(), cluster.pair.first.connect());
+    let mut ann = cluster.pair.second.connect();
+    let mut bob = cluster.pair.first.connect();
     until_reply(&mut ann, "AUTH ann x", "OK");
     until_reply(&mut bob, "AUTH bob x", "OK");
     assert_eq!(change(&mut cluster, &mut admin, "DELUSER nobody ann"), "1");
@@ -136,7 +139,8 @@ fn anonymous_clients_are_disconnected_when_the_resource_disables_the_default_use
 #[test]
 fn two_concurrent_user_changes_both_succeed() {
     let mut cluster = PairWithFakeLeader::new();
-    let (mut one, mut other) = (cluster.pair.first.connect(), cluster.pair.second.connect());
+    let mut one = cluster.pair.first.connect();
+    let mut other = cluster.pair.second.connect();
     one.send("ACL SETUSER ann on >a");
     other.send("ACL SETUSER ann >b");
     let both = [(); 2].map(|()| cluster.proposals.recv_timeout(TIMEOUT).unwrap());
@@ -159,7 +163,8 @@ fn a_password_from_a_file_can_only_be_changed_in_the_file() {
         UserFiles::new(None, Some(folder.join("password"))).read_into(&node.shared.acl).unwrap();
     }
     std::fs::remove_dir_all(folder).unwrap();
-    let (mut client, mut other) = (cluster.pair.first.connect(), cluster.pair.second.connect());
+    let mut client = cluster.pair.first.connect();
+    let mut other = cluster.pair.second.connect();
     assert_eq!((client.ask("AUTH of-file"), other.ask("AUTH of-file")), ("OK".into(), "OK".into()));
     let refused = client.ask("ACL SETUSER default >mine");
     assert!(refused.starts_with("-ERR the passwords of 'default' stand in a file"), "{refused}");

@@ -61,7 +61,10 @@ fn open_link(member: &Member, begin: Begin<'_>, kind: Kind, payload: &[u8]) -> C
 fn resume(member: &Member, ticket: &[u8], input: &str) -> Option<(String, Vec<u8>)> {
     let mut client =
         open_link(member, Begin { doubtful_bytes: 0, has_former: false, ticket }, Kind::Data, input.as_bytes());
-    let (mut decoder, mut output, mut ticket, mut is_answered) = (Decoder::default(), Vec::new(), Vec::new(), None);
+    let mut decoder = Decoder::default();
+    let mut output = Vec::new();
+    let mut ticket = Vec::new();
+    let mut is_answered = None;
     while is_answered.is_none() {
         let mut byte = [0];
         client.stream.read_exact(&mut byte).unwrap();

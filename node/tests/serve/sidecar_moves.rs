@@ -28,7 +28,8 @@ pub struct Site {
 
 impl Site {
     pub fn new(shape: Shape, port_of: fn(&Member) -> u16) -> Self {
-        let (cluster, service) = (InProcessCluster::new("sidecar", shape), Arc::<AtomicU16>::default());
+        let cluster = InProcessCluster::new("sidecar", shape);
+        let service = Arc::<AtomicU16>::default();
         let port = Arc::clone(&service);
         let sidecar = Sidecar::start(move || Some(port.load(Ordering::SeqCst)), None);
         let mut site = Self { sidecar, cluster, at: MemberId(0), service, port_of };
@@ -57,7 +58,8 @@ impl Site {
 
     /// Lets the current member leave, and waits until all connections have moved to `next`.
     fn move_to(&mut self, next: u32) {
-        let (counters, member) = (Arc::clone(&self.sidecar.counters), self.at);
+        let counters = Arc::clone(&self.sidecar.counters);
+        let member = self.at;
         let moved = counters.moved.load(Ordering::SeqCst) + counters.open.load(Ordering::SeqCst);
         self.route_to(next);
         let leave = |ring: &Ring| Command::Leave(Holder { member, boot: ring.members[&member].boot().unwrap() });
@@ -100,7 +102,8 @@ fn a_connection_keeps_its_user_settings_and_open_transaction() {
 #[test]
 fn each_request_of_a_long_pipeline_runs_once_and_a_half_close_arrives() {
     let mut site = Site::new(ONE_SERVER, Member::port);
-    let (mut client, is_over) = (site.connect(), AtomicBool::new(false));
+    let mut client = site.connect();
+    let is_over = AtomicBool::new(false);
     assert_eq!(client.ask("PING"), "PONG");
     let mut writer = Client::over(client.stream.try_clone().unwrap());
     let value = "v".repeat(100_000);
@@ -155,7 +158,8 @@ fn blocked_commands_move_with_their_position_and_their_remaining_time() {
 fn subscribers_get_each_message_once_and_in_order() {
     for shape in [ONE_SERVER, Shape { shards: 2, members: 2, cluster_mode: true, ..ONE_SERVER }] {
         let mut site = Site::new(shape, Member::port);
-        let (mut publisher, is_over) = (site.direct(), AtomicBool::new(false));
+        let mut publisher = site.direct();
+        let is_over = AtomicBool::new(false);
         let mut subscribers = ["SUBSCRIBE news", "PSUBSCRIBE n*", "SSUBSCRIBE news"].map(|request| {
             let mut subscriber = site.connect();
             assert!(subscriber.ask(request).ends_with(" 1]"));
@@ -187,7 +191,8 @@ fn subscribers_get_each_message_once_and_in_order() {
 #[test]
 fn a_watch_or_a_tracked_key_is_never_silently_lost() {
     let mut site = Site::new(ONE_SERVER, Member::port);
-    let (mut watcher, mut tracker) = (site.connect(), site.connect());
+    let mut watcher = site.connect();
+    let mut tracker = site.connect();
     assert!(ask_all(&mut tracker, "HELLO 3|CLIENT TRACKING ON").ends_with("|OK"));
     for next in HOPS {
         assert_eq!([watcher.ask("WATCH k"), tracker.ask("EXISTS t")], ["OK", "0"]);
@@ -242,7 +247,8 @@ fn a_retired_member_is_needed_until_its_idle_connections_have_moved() {
     let is_free = |id: &u32| ring.members[&MemberId(*id)].voter().is_none_or(|voter| !ring.voters.contains(&voter));
     let id = (2..=4).find(is_free).unwrap();
     site.route_to(id);
-    let (mut client, member) = (site.connect(), MemberId(id));
+    let mut client = site.connect();
+    let member = MemberId(id);
     assert_eq!(client.ask("PING"), "PONG");
     let retire = |ring: &Ring| Command::Retire { member, if_version: ring.members[&member].version };
     site.cluster.propose_until("a retirement", |ring| !ring.members[&member].is_active(), retire);
@@ -256,7 +262,8 @@ fn a_retired_member_is_needed_until_its_idle_connections_have_moved() {
 #[test]
 fn a_cluster_client_sees_one_node_at_the_sidecar() {
     let site = Site::new(SHAPE, Member::port);
-    let (mut client, port) = (site.connect(), site.sidecar.port);
+    let mut client = site.connect();
+    let port = site.sidecar.port;
     assert!(client.ask("CLUSTER SLOTS").starts_with(&format!("[[0 16383 [127.0.0.1 {port} ")));
     let nodes = client.ask("CLUSTER NODES");
     assert!(nodes.lines().count() == 1 && nodes.contains(&format!(" 127.0.0.1:{port}@")), "{nodes}");

@@ -33,7 +33,9 @@ pub fn add_stable_addresses(mut node: Node) -> Node {
 fn replies_contain_stable_addresses_instead_of_pod_addresses() {
     let node = with_stable_addresses();
     let id = |serial: u32| format!("{serial:08x}{:032x}", 0xabc);
-    let (one, two, three) = (id(1), id(2), id(3));
+    let one = id(1);
+    let two = id(2);
+    let three = id(3);
     let mut client = node.connect();
     assert_eq!(client.ask("GET foo"), "-MOVED 12182 10.96.1.0:6379");
     assert_eq!(
@@ -85,12 +87,14 @@ fn begin_request(mut client: Client) -> Client {
 #[test]
 fn a_guest_port_client_is_closed_if_a_redirect_could_return_it_to_the_same_connection() {
     let (mut node, port) = with_guest_port();
-    let (busy, mut idle) = (begin_request(Client::connect(port)), Client::connect(port));
+    let busy = begin_request(Client::connect(port));
+    let mut idle = Client::connect(port);
     let mut others = node.connect();
     assert_eq!((idle.ask("GET b"), others.ask("GET b")), ("1".to_owned(), "1".to_owned()));
     hand_over(&mut node, 2);
     idle.expect_eof();
-    let (mut busy, moved) = (busy, "-MOVED 3300 10.96.0.2:6379");
+    let mut busy = busy;
+    let moved = "-MOVED 3300 10.96.0.2:6379";
     assert_eq!(busy.send_bytes(b"$1\r\nb\r\n").reply(), moved);
     busy.expect_eof();
     for _ in 0..3 {

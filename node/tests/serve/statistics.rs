@@ -55,7 +55,8 @@ fn commands_count_wherever_they_run() {
 #[test]
 fn an_unblocked_command_counts_once_and_as_failed() {
     let node = node();
-    let (mut admin, mut blocked) = (node.connect(), node.connect());
+    let mut admin = node.connect();
+    let mut blocked = node.connect();
     let id = blocked.ask("CLIENT ID");
     blocked.send("BLPOP q 0");
     while admin.ask(&format!("CLIENT UNBLOCK {id} ERROR")) != "1" {}
@@ -87,7 +88,8 @@ fn calls(member: &dyn ClientStats, name: &str) -> u64 {
 #[test]
 fn denials_are_counted_by_their_reason() {
     let node = node();
-    let (mut admin, mut user) = (node.connect(), node.connect());
+    let mut admin = node.connect();
+    let mut user = node.connect();
     assert_eq!(admin.ask("ACL SETUSER u on nopass ~a db=0 +get +publish +select"), "OK");
     run(&mut user, "AUTH u x; SET a 1; GET b; GET c; PUBLISH c m; SELECT 1");
     expect_info(
@@ -113,7 +115,8 @@ fn a_bucket_sees_only_its_own_hits_and_misses() {
         run(&mut client, &login);
         client
     };
-    let (mut shop, mut blog) = (create("shop", 16), create("blog", 17));
+    let mut shop = create("shop", 16);
+    let mut blog = create("blog", 17);
     run(&mut shop, "SET a 1; MGET a b c");
     run(&mut blog, "GET a");
     expect_info(&mut shop, "keyspace_hits:1 keyspace_misses:2");
@@ -149,8 +152,10 @@ fn a_request_at_the_proxy_port_counts_once_in_the_cluster() {
 #[test]
 fn clients_are_listed_and_killed_by_filters() {
     let node = node();
-    let (mut admin, mut other) = (node.connect(), node.connect());
-    let (me, id) = (admin.ask("CLIENT ID"), other.ask("CLIENT ID"));
+    let mut admin = node.connect();
+    let mut other = node.connect();
+    let me = admin.ask("CLIENT ID");
+    let id = other.ask("CLIENT ID");
     run(&mut other, "SELECT 9; CLIENT SETINFO lib-name x; CLIENT SETINFO lib-ver 1; CLIENT CAPA redirect; SUBSCRIBE c");
     let mut listed = |filter: &str| -> Vec<String> {
         let list = admin.ask(&format!("CLIENT LIST {filter}"));
@@ -231,7 +236,8 @@ fn an_expiry_in_the_past_counts_as_an_expiration() {
 #[test]
 fn info_counts_each_awaited_key_once() {
     let node = node();
-    let (mut admin, mut clients) = (node.connect(), Vec::new());
+    let mut admin = node.connect();
+    let mut clients = Vec::new();
     run(&mut admin, "XGROUP CREATE s g $ MKSTREAM");
     expect_info(&mut admin, "total_blocking_keys:0 total_blocking_keys_on_nokey:0");
     for (request, keys, on_nokey, timeouts) in [

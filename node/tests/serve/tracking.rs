@@ -13,7 +13,8 @@ fn resp3(node: &Node) -> Client {
 #[test]
 fn a_client_that_read_a_key_gets_one_invalidation_when_it_changes() {
     let node = Node::primary();
-    let (mut reader, mut writer) = (resp3(&node), node.connect());
+    let mut reader = resp3(&node);
+    let mut writer = node.connect();
     assert_eq!(reader.ask("CLIENT TRACKING ON"), "OK");
     writer.ask("SET b 1");
     reader.expect_silence();
@@ -40,7 +41,8 @@ fn a_client_that_read_a_key_gets_one_invalidation_when_it_changes() {
 #[test]
 fn tracking_honours_prefixes_options_and_redirects() {
     let node = Node::primary();
-    let (mut client, mut writer) = (resp3(&node), node.connect());
+    let mut client = resp3(&node);
+    let mut writer = node.connect();
     assert_eq!(client.ask("CLIENT TRACKING ON BCAST PREFIX b: PREFIX {b} NOLOOP"), "OK");
     writer.ask("MSET b 1 {b}x 1");
     assert_eq!(client.reply(), "[invalidate [{b}x]]");
@@ -72,7 +74,8 @@ fn tracking_honours_prefixes_options_and_redirects() {
     );
 
     // With RESP2, invalidations are redirected to another connection.
-    let (mut old, mut listener) = (node.connect(), node.connect());
+    let mut old = node.connect();
+    let mut listener = node.connect();
     let id = listener.ask("CLIENT ID");
     listener.ask("SUBSCRIBE __redis__:invalidate");
     assert_eq!(old.ask(&format!("CLIENT TRACKING ON REDIRECT {id}")), "OK");
@@ -97,7 +100,8 @@ fn tracking_honours_prefixes_options_and_redirects() {
 #[test]
 fn keys_that_a_script_reads_are_tracked_for_its_client() {
     let node = Node::primary();
-    let (mut reader, mut writer) = (resp3(&node), node.connect());
+    let mut reader = resp3(&node);
+    let mut writer = node.connect();
     writer.ask("MSET b 1 {b}2 1");
     reader.ask("CLIENT TRACKING ON");
     assert_eq!(reader.ask("EVAL return{redis.call('GET',KEYS[1])} 2 b {b}2"), "[1]");
@@ -119,7 +123,8 @@ fn a_change_of_role_invalidates_all_client_caches() {
 #[test]
 fn commands_send_their_keyspace_notifications() {
     let node = Node::primary();
-    let (mut listener, mut client) = (node.connect(), node.connect());
+    let mut listener = node.connect();
+    let mut client = node.connect();
     assert_eq!(client.ask("CONFIG GET notify-keyspace-events"), "[notify-keyspace-events ]");
     assert_eq!(client.ask("CONFIG SET notify-keyspace-events KEA"), "OK");
     assert_eq!(client.ask("CONFIG GET notify-keyspace-events"), "[notify-keyspace-events AKE]");
@@ -186,7 +191,8 @@ fn commands_send_their_keyspace_notifications() {
 #[test]
 fn new_keys_misses_and_past_expiries_have_events() {
     let node = Node::primary();
-    let (mut listener, mut client) = (node.connect(), node.connect());
+    let mut listener = node.connect();
+    let mut client = node.connect();
     client.ask("CONFIG SET notify-keyspace-events EAnm");
     listener.ask("PSUBSCRIBE __keyevent*");
     for (request, events) in [
@@ -215,7 +221,8 @@ fn new_keys_misses_and_past_expiries_have_events() {
 #[test]
 fn a_write_that_keeps_the_expiry_of_fields_has_one_event() {
     let node = Node::primary();
-    let (mut listener, mut client) = (node.connect(), node.connect());
+    let mut listener = node.connect();
+    let mut client = node.connect();
     assert_eq!(client.ask("HSETEX b PXAT 9000000000000 FIELDS 2 x 1 y 1"), "1");
     client.ask("CONFIG SET notify-keyspace-events EA");
     listener.ask("PSUBSCRIBE __keyevent*");

@@ -65,7 +65,8 @@ fn a_transaction_that_is_not_executed_changes_no_user_either() {
 #[test]
 fn a_change_to_a_watched_key_aborts_the_transaction() {
     let node = Node::primary();
-    let (mut client, mut other) = (node.connect(), node.connect());
+    let mut client = node.connect();
+    let mut other = node.connect();
     assert_eq!(client.ask("WATCH b"), "OK");
     assert_eq!(other.ask("SET b 1"), "OK");
     assert_eq!(client.ask("MULTI"), "OK");
@@ -106,7 +107,8 @@ fn a_transaction_at_a_frozen_primary_waits_and_then_is_executed_once_or_redirect
 fn a_transaction_that_only_read_is_executed_again_and_one_that_wrote_is_not() {
     let mut node = Node::primary();
     node.publish(|state| state.committed = Seq(0));
-    let (mut writer, mut reader) = (node.connect(), node.connect());
+    let mut writer = node.connect();
+    let mut reader = node.connect();
     writer.send("MULTI").send("INCR b").send("GET b").send("EXEC");
     assert_eq!([writer.reply(), writer.reply(), writer.reply()], ["OK", "QUEUED", "QUEUED"]);
     writer.expect_silence();
@@ -167,7 +169,8 @@ fn commands_in_a_transaction_see_earlier_changes_to_scripts_and_connection_state
 #[test]
 fn a_transaction_that_is_not_executed_leaves_its_connection_as_it_was() {
     let node = Node::primary();
-    let (mut client, mut other) = (node.connect(), node.connect());
+    let mut client = node.connect();
+    let mut other = node.connect();
     assert_eq!(client.ask("WATCH b"), "OK");
     assert_eq!(other.ask("SET b 1"), "OK");
     for line in ["MULTI", "CLIENT SETNAME me", "SCRIPT FLUSH", "GET b"] {

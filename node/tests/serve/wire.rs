@@ -115,7 +115,9 @@ fn a_long_value_is_sent_as_it_was_read_even_if_the_key_changes_first() {
     client.send("CLIENT REPLY SKIP").send("GET {b}copy").send("PING").expect_silence();
     node.publish(|state| state.committed = Seq(100));
     let changed = format!("!{}", &second[1..]);
-    let (both, appended, queued) = (format!("[{changed} nil {second}]"), format!("{changed}?"), format!("[{second}]"));
+    let both = format!("[{changed} nil {second}]");
+    let appended = format!("{changed}?");
+    let queued = format!("[{second}]");
     let expected = ["OK", &first, "OK", "1", &second, "300000", &both, "300001", &appended, "OK", "QUEUED", &queued];
     for (number, expected) in expected.into_iter().chain(["PONG"]).enumerate() {
         assert!(client.reply() == expected, "reply {number}");

@@ -14,13 +14,15 @@ struct AsRedis {
 impl AsRedis {
     /// `files` are created in its folder first, which also stands for the container's root.
     fn start(words: &[&str], files: &[(&str, &str)]) -> Self {
-        let (scratch, port) = (TempDir::new().unwrap(), free_ports(3));
+        let scratch = TempDir::new().unwrap();
+        let port = free_ports(3);
         for (name, text) in files {
             let path = scratch.path().join(name);
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             std::fs::write(path, text).unwrap();
         }
-        let (mut server, log) = (command(port, words), scratch.path().join("log"));
+        let mut server = command(port, words);
+        let log = scratch.path().join("log");
         server.env("RINGMASTER_TEST_ROOT", scratch.path()).env("RINGMASTER_DIR", scratch.path().join("data"));
         server.current_dir(&scratch).stderr(std::fs::File::create(&log).unwrap());
         let process = KillOnDrop(server.spawn().unwrap());
@@ -276,7 +278,8 @@ fn a_link_with_the_name_of_the_client_is_the_client() {
 #[test]
 fn a_failed_import_serves_nothing_and_is_repeated_until_it_succeeds() {
     let dir = TempDir::new().unwrap();
-    let (file, set) = (dir.path().join("appendonly.aof"), "*3\r\n$3\r\nSET\r\n$1\r\na\r\n$1\r\n1\r\n");
+    let file = dir.path().join("appendonly.aof");
+    let set = "*3\r\n$3\r\nSET\r\n$1\r\na\r\n$1\r\n1\r\n";
     std::fs::write(&file, format!("{set}*1\r\n$8\r\nJSON.SET\r\n")).unwrap();
     for _ in 0..2 {
         let (status, message) = failure(&["standalone", &dir_flag(&dir)]);
@@ -300,7 +303,8 @@ fn an_interrupted_import_neither_loses_nor_repeats_a_command() {
     for delay in (0..).map(|round| Duration::from_millis(10 << round)) {
         let mut was_ready = false;
         for signal in [Signal::KILL, Signal::TERM] {
-            let (dir, port) = (TempDir::new().unwrap(), free_ports(3));
+            let dir = TempDir::new().unwrap();
+            let port = free_ports(3);
             std::fs::write(dir.path().join("appendonly.aof"), &log).unwrap();
             let mut first = KillOnDrop(command(port, &["standalone", &dir_flag(&dir)]).spawn().unwrap());
             thread::sleep(delay);

@@ -29,7 +29,8 @@ impl StorageCluster {
 
     /// With two shards, each shard has one copy.
     pub fn with_shards(test: &str, shards: u16, more: &[&str]) -> Self {
-        let (folder, mut nodes) = (folder(&format!("storage-{test}")), Vec::<Node>::new());
+        let folder = folder(&format!("storage-{test}"));
+        let mut nodes = Vec::<Node>::new();
         for (member, shard) in [(1, Some(0)), (2, Some(u32::from(shards) - 1)), (3, None)] {
             let mut arguments = vec!["--outside-port=0".to_owned(), "--storage-lasts=true".to_owned()];
             let shard_dir = format!("{}/{member}/shard", folder.path().display());
@@ -140,9 +141,11 @@ impl StorageCluster {
     /// Runs the writers while `meanwhile` runs. The callback that `meanwhile` gets waits until each writer has that
     /// many more acknowledged writes. Returns the acknowledged length of each list.
     pub fn under_writes(&self, meanwhile: impl FnOnce(&dyn Fn(u64))) -> [u64; WRITERS] {
-        let (lengths, stop) = (self.lengths().map(AtomicU64::new), AtomicBool::new(false));
+        let lengths = self.lengths().map(AtomicU64::new);
+        let stop = AtomicBool::new(false);
         let write = |writer: usize| -> RedisResult<()> {
-            let (mut client, length) = (self.client(self.primary())?, &lengths[writer]);
+            let mut client = self.client(self.primary())?;
+            let length = &lengths[writer];
             while !stop.load(Ordering::Relaxed) {
                 let next = length.load(Ordering::Relaxed);
                 length.store(redis::cmd("RPUSH").arg(list(writer)).arg(next).query(&mut client)?, Ordering::Relaxed);

@@ -65,7 +65,8 @@ fn cold_keys(cluster: &StorageCluster, node: usize) -> impl Iterator<Item = usiz
 
 /// Sends a request, half-closes the connection, and returns the whole response.
 fn send_and_close(port: u16, request: &str) -> String {
-    let (mut stream, mut reply) = (TcpStream::connect(("127.0.0.1", port)).unwrap(), String::new());
+    let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
+    let mut reply = String::new();
     stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     stream.write_all(request.as_bytes()).unwrap();
     stream.shutdown(Shutdown::Write).unwrap();
@@ -80,7 +81,8 @@ fn every_kind_of_request_gets_cold_values_and_the_replica_follows() {
     (0..2).for_each(|node| assert_is_tiered(&cluster, node));
     assert_has(&cluster, 0..KEYS);
     let primary = cluster.primary();
-    let (mut client, mut cold) = (cluster.client(primary).unwrap(), cold_keys(&cluster, primary));
+    let mut client = cluster.client(primary).unwrap();
+    let mut cold = cold_keys(&cluster, primary);
     let mut next = || cold.next().map(|number| (key(number), value(number))).unwrap();
 
     let (key, value) = next();
@@ -146,7 +148,8 @@ fn cold_values_are_in_snapshots_and_full_syncs_and_come_back_after_a_power_cut()
     assert_is_tiered(&cluster, primary);
     assert_has(&cluster, 0..KEYS);
 
-    let (replica, reads) = (1 - primary, count(&cluster, primary, "tier_reads"));
+    let replica = 1 - primary;
+    let reads = count(&cluster, primary, "tier_reads");
     cluster.signal(replica, Signal::KILL);
     cluster.nodes[replica].process.wait().unwrap();
     std::fs::remove_dir_all(cluster.directory(replica)).unwrap();

@@ -97,7 +97,9 @@ impl Member {
         let port = free_port();
         let env = RealEnv::new("127.0.0.1", RealDisk::open(&folder.path().join(id.to_string())).unwrap());
         let failure = Arc::new(Mutex::new(None));
-        let (wake, hold, failed) = (Arc::clone(&shared), Arc::clone(&shared), Arc::clone(&failure));
+        let wake = Arc::clone(&shared);
+        let hold = Arc::clone(&shared);
+        let failed = Arc::clone(&failure);
         let watched = Arc::clone(&shared);
         let parts = MemberParts {
             env: env.clone(),
@@ -143,7 +145,8 @@ impl Member {
             runtime.shutdown_background();
         });
         let (control, streams, runtime) = start.recv().unwrap();
-        let (streaming, mut ended) = (Arc::clone(&control), shutdown.subscribe());
+        let streaming = Arc::clone(&control);
+        let mut ended = shutdown.subscribe();
         let messages = Arc::clone(&control).run_messages(env.clone(), outgoing, shared.clone());
         let streams_thread = std::thread::spawn(move || {
             let runtime = Builder::new_current_thread().enable_all().build().unwrap();
@@ -221,7 +224,8 @@ impl InProcessCluster {
         let Shape { shards, members, copies, .. } = shape;
         let folder = TempDir::with_prefix(format!("ringmaster-{test}-")).unwrap();
         let start = |number: u16| {
-            let (id, shard) = (MemberId(u32::from(number) + 1), ShardId(number / members));
+            let id = MemberId(u32::from(number) + 1);
+            let shard = ShardId(number / members);
             Member::start(&folder, id, shard, shape, Vec::new())
         };
         let members: Vec<Member> = (0..shards * members).map(start).collect();

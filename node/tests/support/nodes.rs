@@ -168,7 +168,9 @@ impl Node {
     }
 
     pub fn reserve_spare(&self, shard: ShardId, old: MemberId, spare: MemberId) {
-        let (template, replaces, reason) = (String::new(), Some(old), Some(ReplaceReason::NodeCordoned));
+        let template = String::new();
+        let replaces = Some(old);
+        let reason = Some(ReplaceReason::NodeCordoned);
         let wanted = ReserveMember { if_next_serial: spare, shard: Some(shard), template, replaces, reason };
         self.propose_until("a serial", |ring| ring.next_serial > spare, |_| Command::ReserveMember(wanted.clone()));
     }
@@ -209,7 +211,8 @@ pub fn until<A: Attempt>(what: &str, attempt: impl FnMut() -> A) -> A::Value {
 pub fn formation(nodes: &[Node]) -> Formation {
     let members = nodes.iter().map(|node| {
         let status = node.status();
-        let (template, placement) = (String::new(), Placement::default());
+        let template = String::new();
+        let placement = Placement::default();
         (node.member, FoundingMember { shard: status.shard, template, placement, presence: status.presence })
     });
     Formation {

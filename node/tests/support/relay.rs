@@ -19,7 +19,8 @@ pub struct Relay(Arc<Mutex<Vec<Capture>>>);
 impl Relay {
     /// Forwards a port of [`HOST`] to the same port of 127.0.0.1, until the test process exits.
     pub fn forward_port(&self, port: u16) {
-        let (relay, listener) = (self.clone(), TcpListener::bind((HOST, port)).unwrap());
+        let relay = self.clone();
+        let listener = TcpListener::bind((HOST, port)).unwrap();
         thread::spawn(move || {
             for near in listener.incoming().flatten() {
                 let Ok(far) = TcpStream::connect(("127.0.0.1", port)) else { continue };

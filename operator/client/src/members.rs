@@ -344,7 +344,8 @@ impl Members {
         token: &str,
         generation: Generation,
     ) -> Result<(), MemberError> {
-        let (path, body) = ("/v1/recover", format!("{{\"generation\": {generation}}}"));
+        let path = "/v1/recover";
+        let body = format!("{{\"generation\": {generation}}}");
         let (status, body) = self.send(endpoint, Method::POST, path, Some(token), body.into(), PROPOSE_TIMEOUT).await?;
         if status.is_success() { Ok(()) } else { Err(unexpected(endpoint, status, &body)) }
     }

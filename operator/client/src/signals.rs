@@ -26,7 +26,8 @@ fn any_of(kinds: Vec<SignalKind>) -> io::Result<impl Future<Output = ()>> {
 /// Resolves on Ctrl-C, or when the console closes.
 #[cfg(windows)]
 pub fn termination() -> io::Result<impl Future<Output = ()>> {
-    let (mut interrupt, mut close) = (tokio::signal::windows::ctrl_c()?, tokio::signal::windows::ctrl_close()?);
+    let mut interrupt = tokio::signal::windows::ctrl_c()?;
+    let mut close = tokio::signal::windows::ctrl_close()?;
     Ok(async move {
         tokio::select! {
             _ = interrupt.recv() => {}

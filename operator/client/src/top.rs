@@ -51,18 +51,22 @@ pub struct Measurement {
 /// no member reports.
 pub async fn measure<C: Cluster>(connect: impl Fn() -> C, options: TopOptions) -> anyhow::Result<Measurement> {
     let TopOptions { seconds, count, shard: only } = options;
-    let (ring, mut requests) = (connect().newest_ring().await?, Vec::new());
+    let ring = connect().newest_ring().await?;
+    let mut requests = Vec::new();
     for (id, shard) in ring.shards.iter().filter(|(id, _)| only.is_none_or(|only| only == id.0)) {
         for &member in shard.in_sync.keys() {
             let request = TopRequest { seconds, count, with_sizes: member == shard.primary.member };
-            let (cluster, ring) = (connect(), Arc::clone(&ring));
+            let cluster = connect();
+            let ring = Arc::clone(&ring);
             let role = if request.with_sizes { "the primary" } else { "a replica" };
             let name = format!("Member {member}, {role} of shard {id},");
             requests.push(async move { (name, query(cluster, &ring, member, request).await) });
         }
     }
     ensure!(!requests.is_empty(), "there is no such shard: the cluster has {}, numbered from 0", ring.shards.len());
-    let (total, mut report, mut failures) = (requests.len(), TopReport::default(), Vec::new());
+    let total = requests.len();
+    let mut report = TopReport::default();
+    let mut failures = Vec::new();
     let mut answers = futures::stream::iter(requests).buffered(CONCURRENT_REQUESTS);
     while let Some((name, answer)) = answers.next().await {
         match answer {
@@ -83,8 +87,10 @@ async fn query(
     member: MemberId,
     request: TopRequest,
 ) -> anyhow::Result<TopReport> {
-    let (endpoint, members) = (cluster.connect(ring, member).await?, Members::default());
-    let (body, timeout) = (serde_json::to_vec(&request)?, Duration::from_secs(request.seconds.into()) + GRACE);
+    let endpoint = cluster.connect(ring, member).await?;
+    let members = Members::default();
+    let body = serde_json::to_vec(&request)?;
+    let timeout = Duration::from_secs(request.seconds.into()) + GRACE;
     match members.send(&endpoint, Method::POST, "/v1/top", Some(cluster.token()), body.into(), timeout).await? {
         (StatusCode::OK, body) => Ok(serde_json::from_slice(&body)?),
         (status, body) => Err(unexpected(&endpoint, status, &body).into()),

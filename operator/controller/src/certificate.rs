@@ -134,7 +134,8 @@ mod tests {
 
     #[test]
     fn the_expiry_of_a_certificate_is_read_from_its_secret() {
-        let (mut params, key) = (rcgen::CertificateParams::default(), rcgen::KeyPair::generate().unwrap());
+        let mut params = rcgen::CertificateParams::default();
+        let key = rcgen::KeyPair::generate().unwrap();
         params.not_after = rcgen::date_time_ymd(2031, 5, 1);
         let entries = [(CERTIFICATE, params.self_signed(&key).unwrap().pem()), (KEY, key.serialize_pem())];
         let secret = BTreeMap::from(entries.map(|(key, text)| (key.to_owned(), ByteString(text.into_bytes()))));

@@ -187,7 +187,8 @@ async fn control(
     let of_cluster = watcher::Config::default().labels("app.kubernetes.io/component=cache");
     let (clusters_store, writer) = reflector::store();
     let clusters = watcher(scoped::<Trigger>(client, namespace), watcher::Config::default()).default_backoff();
-    let (metrics, scope) = (Arc::clone(&context.metrics), namespace.unwrap_or_default().to_owned());
+    let metrics = Arc::clone(&context.metrics);
+    let scope = namespace.unwrap_or_default().to_owned();
     // Every attempt begins with `Init`, even one that fails.
     let clusters = clusters.inspect(move |event| match event {
         Ok(Event::Init) => {}
@@ -199,10 +200,10 @@ async fn control(
     let pdbs = watcher(scoped::<Metadata<PodDisruptionBudget>>(client, namespace), of_cluster.clone());
     let pods = watcher(scoped::<MaybeDecoded<Pod>>(client, namespace), of_cluster).default_backoff();
     let pods = relevant_changes(pods, pod_fingerprint);
-    let (buckets, known) =
-        (watch_optional::<MaybeDecoded<CacheBucket>>(scoped(client, namespace)), context.buckets.named.clone());
-    let (backups, known_backups) =
-        (watch_optional::<MaybeDecoded<CacheBackup>>(scoped(client, namespace)), context.backups.clone());
+    let buckets = watch_optional::<MaybeDecoded<CacheBucket>>(scoped(client, namespace));
+    let known = context.buckets.named.clone();
+    let backups = watch_optional::<MaybeDecoded<CacheBackup>>(scoped(client, namespace));
+    let known_backups = context.backups.clone();
     Controller::for_stream(clusters, clusters_store)
         .with_config(ControllerConfig::default().debounce(DEBOUNCE).concurrency(0))
         .owns_stream(sets.default_backoff().touched_objects())
@@ -210,12 +211,14 @@ async fn control(
         .owns_stream(pdbs.default_backoff().touched_objects())
         .watches_stream(pods, |pod| cluster_of(&pod))
         .watches_stream(buckets, move |bucket| {
-            let (namespace, bucket) = (bucket.namespace()?, bucket.readable()?);
+            let namespace = bucket.namespace()?;
+            let bucket = bucket.readable()?;
             known.record(&namespace, &bucket.spec.cluster);
             Some(ObjectRef::new(&bucket.spec.cluster).within(&namespace))
         })
         .watches_stream(backups, move |backup| {
-            let (namespace, backup) = (backup.namespace()?, backup.readable()?);
+            let namespace = backup.namespace()?;
+            let backup = backup.readable()?;
             known_backups.record(&namespace, &backup.spec.cluster);
             Some(ObjectRef::new(&backup.spec.cluster).within(&namespace))
         })

@@ -38,7 +38,8 @@ enum LeaseError {
 
 impl Elector {
     pub(crate) fn new(api: Api<Lease>, name: &str, identity: String, duration: Duration) -> Self {
-        let (name, renewed) = (name.to_owned(), Instant::now());
+        let name = name.to_owned();
+        let renewed = Instant::now();
         Self { api, name, identity, duration, written: None, renewed, last_seen: None, other: None }
     }
 
@@ -197,7 +198,8 @@ mod tests {
     /// Another operator may take over once it has seen the Lease unchanged for 15 s.
     #[tokio::test(start_paused = true)]
     async fn a_holder_that_cannot_renew_stops_at_its_deadline() {
-        let (mut elector, begin) = (elector(json!({"holderIdentity": "me"}), 2_500, 3_600_000), Instant::now());
+        let mut elector = elector(json!({"holderIdentity": "me"}), 2_500, 3_600_000);
+        let begin = Instant::now();
         elector.hold().await;
         assert_eq!(begin.elapsed().as_secs(), 10);
     }
@@ -214,7 +216,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_standby_waits_for_as_long_as_the_holder_says() {
         let held = json!({"holderIdentity": "other", "leaseDurationSeconds": 60});
-        let (mut elector, begin) = (elector(held, 0, 0), Instant::now());
+        let mut elector = elector(held, 0, 0);
+        let begin = Instant::now();
         elector.acquire().await;
         assert!((60..=62).contains(&begin.elapsed().as_secs()));
     }

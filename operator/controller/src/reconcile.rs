@@ -193,7 +193,9 @@ pub(crate) async fn reconcile(context: &Context, namespace: &str, name: &str) ->
     let (cluster, spec_refusal) = acceptance::usable(context, found).await?;
     let uid = cluster.metadata.uid.clone().unwrap_or_default();
     let is_deleting = cluster.metadata.deletion_timestamp.is_some();
-    let (members, passwords, defaults) = (&context.members, &context.passwords, context.defaults.clone());
+    let members = &context.members;
+    let passwords = &context.passwords;
+    let defaults = context.defaults.clone();
     let known = observe::Known { endpoints: context.endpoints.get(&uid), spec_refusal };
     let (mut observed, handles) = match observe::observe_at(
         known,

@@ -21,9 +21,11 @@ const GAP_MIN: Duration = Duration::from_millis(2);
 
 /// A client that sends through `client`, and throttles as described above.
 pub(crate) fn throttled(client: &Client) -> Client {
-    let (inner, throttle) = (client.clone(), Arc::new(Throttle::default()));
+    let inner = client.clone();
+    let throttle = Arc::new(Throttle::default());
     let service = tower::service_fn(move |request: Request<Body>| {
-        let (inner, throttle) = (inner.clone(), Arc::clone(&throttle));
+        let inner = inner.clone();
+        let throttle = Arc::clone(&throttle);
         async move {
             let is_watch = request.uri().query().is_some_and(|query| query.contains("watch=true"));
             // The admission plugin `EventRateLimit` refuses events with a 429, which says nothing about other requests.
@@ -80,7 +82,8 @@ impl Throttle {
     }
 
     fn record(&self, pause: Option<Duration>) {
-        let (mut pace, now) = (self.pace(), Instant::now());
+        let mut pace = self.pace();
+        let now = Instant::now();
         *pace = match (*pace, pause) {
             (former, Some(pause)) => {
                 if former.is_none() {
@@ -113,7 +116,8 @@ mod tests {
 
     /// The milliseconds at which 20 concurrent requests arrive, after one more that is refused with this header.
     async fn arrivals(retry_after: &'static str, refused: usize) -> Vec<u128> {
-        let (began, arrivals) = (Instant::now(), Arc::new(Mutex::new(Vec::new())));
+        let began = Instant::now();
+        let arrivals = Arc::new(Mutex::new(Vec::new()));
         let recorded = Arc::clone(&arrivals);
         let answer = move || {
             let mut arrivals = recorded.lock().unwrap();

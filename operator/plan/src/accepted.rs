@@ -95,7 +95,8 @@ pub fn recorded(cluster: &CacheCluster) -> Option<CacheClusterSpec> {
 /// the API server whether it would accept the new members.
 #[must_use]
 pub fn member_change(observed: &Observed) -> Option<[Spec; 2]> {
-    let (cluster, image) = (&observed.cluster, default_image(observed));
+    let cluster = &observed.cluster;
+    let image = default_image(observed);
     let spec = recorded(cluster).filter(|spec| *spec != cluster.spec.spelled_out())?;
     let former = Spec::of(&CacheCluster { metadata: cluster.metadata.clone(), spec, status: None }, image).ok()?;
     let new = Spec::of(cluster, image).ok()?;

@@ -212,7 +212,8 @@ fn folder(backup: &CacheBackup, cluster: &CacheCluster) -> Result<Location, Bloc
         ));
     }
     let to: Location = to.parse().map_err(|error: BadLocation| blocker("InvalidSpec", error.to_string()))?;
-    let (name, cluster_name) = (backup.name_any(), cluster.name_any());
+    let name = backup.name_any();
+    let cluster_name = cluster.name_any();
     let time = name.strip_prefix(&format!("{cluster_name}-")).filter(|_| schedule::is_scheduled(backup, cluster));
     Ok(to.child(&cluster_name).child(time.unwrap_or(&name)))
 }

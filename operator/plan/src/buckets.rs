@@ -95,7 +95,8 @@ pub fn plan_buckets(
         }
     }
     let verdicts = wanted.iter().map(|bucket| {
-        let (name, applied) = (bucket.resource.name_any(), in_ring(bucket));
+        let name = bucket.resource.name_any();
+        let applied = in_ring(bucket);
         let is_held = in_pause.as_ref().is_some_and(|next| next.get(&name) != buckets.get(&name));
         let pending = (applied != buckets.get(&name)).then(|| match is_held {
             true => blocker("Paused", "the cluster's maintenance.paused is set".to_owned()),
@@ -155,7 +156,8 @@ fn admit(
     wanted: &DesiredBucket,
     services: &[Service],
 ) -> Result<Bucket, Blocker> {
-    let (name, cluster) = (wanted.resource.name_any(), &observed.cluster.spec);
+    let name = wanted.resource.name_any();
+    let cluster = &observed.cluster.spec;
     let known = others.get(&name);
     let CacheBucketSpec {
         cluster: _,
@@ -172,7 +174,8 @@ fn admit(
     let memory = memory.ok_or_else(|| invalid("memory must be a quantity of at least 1Mi, for example 256Mi"))?;
     let requests =
         u32::try_from(*requests_per_second).map_err(|_| invalid("requestsPerSecond must not be negative"))?;
-    let (ttl_default_ms, ttl_max_ms) = (duration_ms(&ttl.default, "ttl.default")?, duration_ms(&ttl.max, "ttl.max")?);
+    let ttl_default_ms = duration_ms(&ttl.default, "ttl.default")?;
+    let ttl_max_ms = duration_ms(&ttl.max, "ttl.max")?;
     if ttl_default_ms.zip(ttl_max_ms).is_some_and(|(default, max)| default > max) {
         return Err(invalid("ttl.default must not be above ttl.max"));
     }
@@ -300,7 +303,8 @@ fn free_database(
     let are_all_current = ring.moves.is_empty()
         && ring.shards.values().flat_map(|shard| shard.in_sync.keys()).all(is_current)
         && copies.map(|(id, _)| id).all(|member| is_current(member) && is_in_sync(member));
-    let (mut own, mut of_others) = (None, Vec::new());
+    let mut own = None;
+    let mut of_others = Vec::new();
     for service in services {
         let Some(db) = objects::open_database(service, &observed.cluster) else { continue };
         match service.owner_references().iter().any(|owner| Some(&owner.uid) == resource.metadata.uid.as_ref()) {

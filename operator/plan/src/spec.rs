@@ -106,7 +106,8 @@ impl Spec {
         let cluster = &*cluster.with_password_secret();
         let mut problems = Vec::new();
         let mut reject = |field: &'static str, why: &str| problems.push(SpecProblem { field, why: why.to_owned() });
-        let (meta, spec) = (&cluster.metadata, &cluster.spec);
+        let meta = &cluster.metadata;
+        let spec = &cluster.spec;
         let CacheClusterSpec { consistency, maintenance, .. } = spec;
         // The status lists problems in the order of these calls.
         let (name, uuid) = validate::identity(cluster, &mut reject);
@@ -273,7 +274,8 @@ impl Spec {
 
     /// Whether this spec and `former` create members that differ only by a larger `memory.max` or larger volumes.
     pub(crate) fn only_enlarges(&self, former: &Self) -> bool {
-        let (mut raised, wanted) = (former.source.clone(), &self.source);
+        let mut raised = former.source.clone();
+        let wanted = &self.source;
         raised.memory.max = wanted.memory.max.clone();
         if self.volumes().zip(former.volumes()).is_some_and(|(now, former)| !now.are_at_least(former)) {
             return false;

@@ -37,7 +37,8 @@ fn address_counts(world: &World) -> Vec<usize> {
 #[test]
 fn addresses_stay_while_every_member_is_replaced() {
     let mut world = settled_world("{shards: 2, copies: 2, addresses: Services}");
-    let (advertised, before) = (ring(&world).stable_addresses.clone(), members(&world));
+    let advertised = ring(&world).stable_addresses.clone();
+    let before = members(&world);
     assert_eq!(address_counts(&world), [3, 3]);
     world.cluster.spec.image = "ringmaster-node:2".to_owned();
     *world.cluster.metadata.generation.as_mut().unwrap() += 1;
@@ -187,7 +188,8 @@ fn each_service_selects_one_member_and_an_unassigned_one_uses_a_separate_port() 
     let desired = plan(&world.observed(), world.now).addresses.unwrap();
     let selected = build::addresses(&spec, &desired).into_iter().map(|service| {
         let ServiceSpec { selector, ports, .. } = service.spec.unwrap();
-        let (selector, port) = (selector.unwrap(), ports.unwrap().remove(0));
+        let selector = selector.unwrap();
+        let port = ports.unwrap().remove(0);
         assert!(names::selector(&spec.uid).iter().all(|(key, value)| selector.get(key) == Some(value)));
         assert_eq!(port.port, 6379);
         let Some(IntOrString::String(target)) = port.target_port else { panic!("no named port") };

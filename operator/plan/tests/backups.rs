@@ -67,7 +67,8 @@ fn a_backup_job_is_restricted_has_the_users_labels_and_is_not_labelled_as_a_memb
             .ends_with("backup --url=s3://b/p/sessions/now --deadline-seconds=3600 --run=u")
     );
     let template = &json!(job)["spec"]["template"];
-    let (labels, pod) = (&template["metadata"]["labels"], &template["spec"]);
+    let labels = &template["metadata"]["labels"];
+    let pod = &template["spec"];
     assert_eq!((&labels["team"], &labels["app.kubernetes.io/component"]), (&json!("shop"), &json!("backup")));
     assert_eq!(pod["securityContext"], json!({"runAsNonRoot": true, "seccompProfile": {"type": "RuntimeDefault"}}));
     assert_eq!(pod["containers"][0]["securityContext"]["capabilities"], json!({"drop": ["ALL"]}));
@@ -204,7 +205,8 @@ fn the_job_state_comes_from_the_termination_message_of_its_last_pod() {
 #[test]
 fn a_schedule_creates_each_backup_once_and_deletes_the_resources_of_pruned_backups() {
     let mut world = running_world(WITH_BACKUP);
-    let (cluster, schedule) = (world.cluster.clone(), Schedule::of(&world.cluster, world.now).unwrap().unwrap());
+    let cluster = world.cluster.clone();
+    let schedule = Schedule::of(&world.cluster, world.now).unwrap().unwrap();
     let due = |time: &str, present: &[CacheBackup]| schedule.due(&cluster, present, time.parse().unwrap());
     // The cluster was created on 15 January at 08:00.
     assert_eq!(

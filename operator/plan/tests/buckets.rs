@@ -141,7 +141,8 @@ fn each_rejection_names_its_cause_and_blocks_no_other_bucket() {
 
 #[test]
 fn a_user_with_the_name_of_a_bucket_blocks_no_other_user() {
-    let (mut fixture, mut world) = (new_fixture(WITH_PASSWORD), world(WITH_PASSWORD));
+    let mut fixture = new_fixture(WITH_PASSWORD);
+    let mut world = world(WITH_PASSWORD);
     fixture.reconcile(&[desired_bucket("shop", "")]);
     world.settle(60);
     world.ring = fixture.observed.ring;

@@ -47,7 +47,8 @@ fn node_of(world: &World, id: MemberId) -> String {
 /// Asserts that the cluster settles with all of its copies and no data loss, and that every member runs `image`.
 fn assert_settles_on(world: &mut World, image: &str) {
     let status = world.settle(900).status;
-    let (ring, log) = (world.ring.as_ref().unwrap(), world.log.join("\n"));
+    let ring = world.ring.as_ref().unwrap();
+    let log = world.log.join("\n");
     let active = ring.members.iter().filter(|(_, member)| member.is_active());
     assert_eq!(active.map(|(id, _)| world.image_of(*id)).collect::<BTreeSet<_>>(), BTreeSet::from([image]), "{log}");
     assert_eq!((status.copies.fewest, status.shards.serving), (status.copies.wanted, status.shards.wanted), "{log}");

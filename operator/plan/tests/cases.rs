@@ -217,7 +217,8 @@ fn final_state(name: &str, case: &Case, wiped_after: BTreeSet<u32>) -> (String, 
     }
     let status = world.cluster.status.clone().unwrap_or_else(|| plan(&world.observed(), world.now).status);
     let losses: u32 = world.ring.iter().flat_map(|ring| ring.shards.values()).map(|shard| shard.losses).sum();
-    let (copies, shards) = (status.copies.summary, status.shards.summary);
+    let copies = status.copies.summary;
+    let shards = status.shards.summary;
     (format!("{copies} copies, {shards} shards served, {losses} lost, {} rings", world.rings_formed), turns)
 }
 

@@ -14,7 +14,8 @@ const CRD_FOLDERS: [&str; 2] = ["../../crds", "../../charts/ringmaster/files"];
 fn the_generated_resource_definition_is_up_to_date() {
     let kinds = definitions().map(|crd| (crd.spec.names.kind.to_lowercase(), crd));
     for ((kind, crd), folder) in kinds.iter().flat_map(|kind| CRD_FOLDERS.map(|folder| (kind, folder))) {
-        let (generated, copy) = (serde_yaml::to_string(crd).unwrap(), format!("{folder}/{kind}.yaml"));
+        let generated = serde_yaml::to_string(crd).unwrap();
+        let copy = format!("{folder}/{kind}.yaml");
         let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join(&copy);
         if std::env::var_os("RINGMASTER_RECORD").is_some() {
             std::fs::write(&path, &generated).unwrap();

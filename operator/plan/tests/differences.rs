@@ -96,7 +96,8 @@ fn without_room_a_differing_replica_stays_in_sync_and_keeps_its_mark_over_a_rest
 fn a_differing_replica_gets_no_handover_but_is_kept_after_a_failover() {
     let mut world = settled_world();
     let result = record_check(&mut world, true);
-    let (to, change) = (result.replica, |change| Command::on_shard(ring(&world), SHARD, change).unwrap());
+    let to = result.replica;
+    let change = |change| Command::on_shard(ring(&world), SHARD, change).unwrap();
     let refusal = ring(&world).apply(&change(ShardChange::Handover { to }));
     assert_eq!(refusal, Err(Rejection::CopyDiffers { member: to.member }));
     world.execute(&Step::Propose(change(ShardChange::Failover { to, drop_former: false }))).unwrap();
@@ -126,7 +127,8 @@ fn a_drain_ends_with_correct_copies_although_the_replica_and_the_spare_differ() 
 fn a_difference_between_a_canary_and_another_copy_aborts_the_rolling_update() {
     for canary_serves in [false, true] {
         let mut world = settled_world();
-        let (canary, primary) = (ring(&world).next_serial, shard(&world).primary);
+        let canary = ring(&world).next_serial;
+        let primary = shard(&world).primary;
         world.cluster.spec = serde_yaml::from_str("{shards: 1, copies: 2, image: 'node:next'}").unwrap();
         run_until(&mut world, |world| {
             let shard = shard(world);

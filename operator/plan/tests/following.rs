@@ -39,7 +39,8 @@ fn report(world: &mut World, report: Value) {
 fn cut_over(world: &mut World) {
     edit(world, |follow| follow.serve = Serve::Here);
     let ring = world.ring.clone().unwrap();
-    let (if_version, settings) = (ring.settings_version, ring.settings.with_stage(FollowStage::Holding));
+    let if_version = ring.settings_version;
+    let settings = ring.settings.with_stage(FollowStage::Holding);
     world.execute(&Step::Propose(Command::Configure { if_version, settings })).unwrap();
     // The planner must not change the ring's settings while the bridge holds requests.
     run_turns(world, 1);
@@ -244,7 +245,8 @@ fn a_wrong_spec_is_refused_without_repeating_a_password() {
 #[test]
 fn the_bridge_has_a_spool_and_the_secret_but_no_deadline() {
     let job = job(&running_world(FOLLOW));
-    let (template, end) = (&job["spec"]["template"], "--spool-dir=/spool --secret-dir=/etc/ringmaster/source");
+    let template = &job["spec"]["template"];
+    let end = "--spool-dir=/spool --secret-dir=/etc/ringmaster/source";
     assert!(arguments(&template["spec"]).ends_with(&format!("restore --url=redis://old --skip-keys=$$$$* {end}")));
     assert_eq!(template["spec"]["volumes"][1], json!({"name": "spool", "emptyDir": {}}));
     assert_eq!(template["spec"]["volumes"][2]["secret"]["secretName"], "old");
@@ -286,8 +288,8 @@ fn members_with_data_get_the_secret_and_announce_the_service_to_sentinel_clients
 fn scheduled_backups_start_with_the_cut_over() {
     let mut world = running_world(&format!("{FOLLOW}, backup: {{to: 's3://b', schedule: '0 3 * * *'}}"));
     world.cluster.metadata.creation_timestamp = serde_json::from_value(json!("2020-01-01T00:00:00Z")).unwrap();
-    let (schedule, at) =
-        (Schedule::of(&world.cluster, world.now).unwrap().unwrap(), "2027-01-16T03:00:00Z".parse().unwrap());
+    let schedule = Schedule::of(&world.cluster, world.now).unwrap().unwrap();
+    let at = "2027-01-16T03:00:00Z".parse().unwrap();
     let due = |world: &World| {
         (schedule.due(&world.cluster, &[], at).is_some(), Schedule::completion_due(&world.cluster, None))
     };

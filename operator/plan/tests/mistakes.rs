@@ -423,7 +423,8 @@ fn truthful_turn(world: &mut World) -> bool {
     let has_pod = |id: &&MemberId| observed.workloads.get(id).is_some_and(|workload| workload.pod.is_some());
     let fewest = shards().map(|shard| shard.in_sync.keys().filter(has_pod).count()).min().unwrap_or(0);
     let serving = observed.statuses.values().filter(|status| status.serves).count();
-    let (copies, status) = (&planned.status.copies, &planned.status);
+    let copies = &planned.status.copies;
+    let status = &planned.status;
     assert!(copies.fewest as usize <= fewest && status.shards.serving as usize <= serving, "{status:#?}");
     assert!(!world.condition("Redundant").starts_with("True") || fewest >= copies.wanted as usize, "{status:#?}");
     assert!(!world.condition("Ready").starts_with("True") || serving >= shards().count().max(1), "{status:#?}");

@@ -88,7 +88,8 @@ fn a_pdb_selects_the_pods_of_its_shard() {
 #[test]
 fn clients_reach_members_that_are_ready_and_members_reach_all() {
     let [clients, members] = build::services(&spec("{shards: 1, copies: 2}"));
-    let (clients, members) = (clients.spec.unwrap(), members.spec.unwrap());
+    let clients = clients.spec.unwrap();
+    let members = members.spec.unwrap();
     assert_eq!(clients.selector.unwrap().get(names::LABEL_HOLDS).map(String::as_str), Some(names::HOLDS_DATA));
     assert_eq!(clients.publish_not_ready_addresses, None);
     assert_eq!((members.publish_not_ready_addresses, members.cluster_ip.as_deref()), (Some(true), Some("None")));

@@ -90,7 +90,8 @@ fn pod_settings_are_added_to_the_operators_own() {
         volumes: [{name: scratch, emptyDir: {}}], volumeMounts: [{name: scratch, mountPath: /logs}],
         env: [{name: RINGMASTER_LOG, value: debug}], securityContext: {fsGroup: 7}}";
     let built = template(fields, COPY);
-    let (pod, last) = (&built["spec"], |list: &Value| list.as_array().unwrap().last().unwrap()["name"].clone());
+    let pod = &built["spec"];
+    let last = |list: &Value| list.as_array().unwrap().last().unwrap()["name"].clone();
     let sidecar = json!({
         "name": "agent", "image": "a", "restartPolicy": "Always", "resources": {"limits": {"cpu": "0.5"}},
         "securityContext": {"runAsUser": 9, "allowPrivilegeEscalation": false, "capabilities": {"drop": ["ALL"]}},
@@ -216,7 +217,8 @@ fn the_network_policy_opens_every_client_port_and_no_rule_admits_everybody() {
         |fields: &str| json!(build::network_policy(&spec(fields).unwrap(), "system"))["spec"]["ingress"].clone();
     assert_eq!(rules(""), Value::Null);
     let fields = "networkPolicy: {}, memcached: true, sentinel: {name: m}";
-    let (clients, pod) = (&rules(fields)[3], template(fields, COPY));
+    let clients = &rules(fields)[3];
+    let pod = template(fields, COPY);
     assert_eq!(clients["from"], json!([{"podSelector": {}}]));
     let open = clients["ports"].as_array().unwrap();
     for port in pod["spec"]["containers"][0]["ports"].as_array().unwrap() {

@@ -82,7 +82,8 @@ fn check_final_state(world: &World, copies: i32) -> Result<(), TestCaseError> {
     prop_assert_eq!(ring.shards.len(), shards as usize, "{}", world.log.join("\n"));
     prop_assert!(ring.moves.is_empty() && ring.check().is_ok());
     let slots = |shard: &Shard| shard.slots.iter().map(SlotRange::count).sum::<usize>();
-    let (least, most) = (ring.shards.values().map(slots).min(), ring.shards.values().map(slots).max());
+    let least = ring.shards.values().map(slots).min();
+    let most = ring.shards.values().map(slots).max();
     prop_assert!(most.unwrap() - least.unwrap() <= 1, "{:?}", ring.shards);
     let data = ring.members.values().filter(|member| member.shard.is_some()).count();
     prop_assert_eq!(data, (shards * copies) as usize, "{}", world.log.join("\n"));

@@ -65,7 +65,8 @@ fn a_copy_whose_data_is_newer_than_every_ring_is_used_only_with_consent() {
         world.members_on(node).into_iter().for_each(|id| world.kill_pod(id));
         world.remove_node(node);
     }
-    let (mut observed, known) = (world.observed(), world.ring.as_ref().unwrap().epoch);
+    let mut observed = world.observed();
+    let known = world.ring.as_ref().unwrap().epoch;
     observed.statuses.values_mut().for_each(|status| status.ring_epoch_of_data = Some(known));
     assert!(recover(&observed, &[], None, world.now).is_ok());
     observed.statuses.values_mut().for_each(|status| status.ring_epoch_of_data = Some(known.next()));
@@ -94,7 +95,8 @@ fn the_preview_names_slots_whose_migration_may_have_finished_unobserved() {
     [1, 3].into_iter().for_each(|id| world.kill_pod(MemberId(id)));
     let mut observed = world.observed();
     assert!(!recover(&observed, &[], None, world.now).unwrap().outcome.contains("were migrating"));
-    let (ring, slots) = (observed.ring.as_mut().unwrap(), SlotRange::new(0, 99).unwrap());
+    let ring = observed.ring.as_mut().unwrap();
+    let slots = SlotRange::new(0, 99).unwrap();
     ring.moves.push(SlotMove { slots, from: ShardId(0), to: ShardId(1), begun: ring.epoch });
     let outcome = recover(&observed, &[], None, world.now).unwrap().outcome;
     assert!(outcome.contains(&format!("slots {slots} were migrating and stay with shard 0")), "{outcome}");

@@ -57,7 +57,8 @@ fn pvc_templates(set: &Value) -> Value {
 #[test]
 fn each_member_gets_its_pvcs_and_their_paths() {
     let sets = first_members(new_world("{type: Volume, size: 40Gi, className: ssd, logVolume: {}, sync: always}"));
-    let (copy, witness) = (&sets[0], &sets[2]);
+    let copy = &sets[0];
+    let witness = &sets[2];
     assert_eq!(pvc_templates(copy), json!([["data-6f1e5a4c", "40Gi", "ssd"], ["log-6f1e5a4c", "3Gi", "ssd"]]));
     assert_eq!(storage_variables(copy), ["SYNC=always", "LASTS=true", "DIR=/data/shard", "LOG_DIR=/log/shard"]);
     let mounts = &pod(copy)["containers"][0]["volumeMounts"];
@@ -91,7 +92,8 @@ fn the_smallest_volume_that_gets_no_advice_holds_a_full_tier() {
                 parse_spec(&format!("memory: {{max: {memory}Mi}}, storage: {storage}"))
                     .is_ok_and(|spec| spec.advised_storage_size().is_none())
             };
-            let (mut too_small, mut size) = (0, 1 << 24);
+            let mut too_small = 0;
+            let mut size = 1 << 24;
             while too_small + 1 < size {
                 let middle = (too_small + size) / 2;
                 *if is_enough(middle) { &mut size } else { &mut too_small } = middle;
@@ -264,7 +266,8 @@ proptest! {
         }
         NODES.iter().for_each(|(node, _)| world.cordon(node, false));
         world.settle(1_500);
-        let (ring, log) = (world.ring.as_ref().unwrap(), world.log.join("\n"));
+        let ring = world.ring.as_ref().unwrap();
+        let log = world.log.join("\n");
         prop_assert_eq!(world.rings_formed, 1, "{}", log);
         prop_assert!(ring.shards.values().all(|shard| shard.losses + shard.disks.tails_lost == 0), "{}", log);
         prop_assert!(world.storage.pvcs.keys().eq(ring.members.keys()), "{:?}\n{}", world.volumes(), log);

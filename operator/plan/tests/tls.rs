@@ -103,7 +103,8 @@ fn a_bad_certificate_blocks_a_rollout_but_not_a_drain() {
     set_tls(&mut world, Some(TlsMode::Required));
     world.settle(400);
     let before = members(&world);
-    let (reason, message) = ("CertificateMismatched".to_owned(), "it is wrong".to_owned());
+    let reason = "CertificateMismatched".to_owned();
+    let message = "it is wrong".to_owned();
     world.environment.certificate = Some(CertificateProblem { reason, message, is_tolerable: false });
     world.cluster.spec.threads = 2;
     (0..50).for_each(|_| drop(world.turn(|| true)));
@@ -164,7 +165,8 @@ fn a_condition_names_what_is_wrong_with_a_renewed_certificate() {
     world.settle(400);
     let before = members(&world);
     for reason in ["CertificateLacksName", "CertificateExpired", "CertificateUnreadable", "CertificateMismatched"] {
-        let (message, is_tolerable) = ("it is wrong".to_owned(), reason == "CertificateLacksName");
+        let message = "it is wrong".to_owned();
+        let is_tolerable = reason == "CertificateLacksName";
         world.environment.certificate = Some(CertificateProblem { reason: reason.to_owned(), message, is_tolerable });
         let conditions = world.turn(|| true).status.conditions;
         let degraded = conditions.iter().find(|condition| condition.type_ == "Degraded").unwrap();

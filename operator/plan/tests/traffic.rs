@@ -58,7 +58,8 @@ fn a_copy_that_only_the_operator_cannot_reach_stays_in_the_services() {
 #[test]
 fn a_copy_that_does_not_know_that_it_is_cut_off_leaves_the_services() {
     let mut world = World::settled(PAIR);
-    let (lost, before) = (primary(&world), world.observed());
+    let lost = primary(&world);
+    let before = world.observed();
     silence(&mut world, lost);
     world.turn(|| true);
     let mut observed = world.observed();

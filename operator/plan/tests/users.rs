@@ -124,7 +124,8 @@ fn a_missing_secret_is_reported_and_locks_nobody_out() {
 fn a_late_secret_does_not_disable_an_existing_user() {
     let mut world = settled_world(OPEN);
     let by_client = BTreeMap::from([("shop".to_owned(), UserRules("on nopass ~* +@all".to_owned()))]);
-    let (if_version, deleted) = (ring(&world).users.version, Default::default());
+    let if_version = ring(&world).users.version;
+    let deleted = Default::default();
     let change = UsersChange { if_version, author: Author::Client, users: by_client, deleted };
     world.ring = Some(ring(&world).apply(&Command::Users(change)).unwrap());
     set_spec(

@@ -116,7 +116,8 @@ fn a_spare_waits_for_the_node_that_an_autoscaler_starts() {
             world.log.iter().any(|line| line.contains("cannot be scheduled on a node without another copy"))
         })
     };
-    let (alone, with_autoscaler) = (seconds_until_cancelled(false).unwrap(), seconds_until_cancelled(true).unwrap());
+    let alone = seconds_until_cancelled(false).unwrap();
+    let with_autoscaler = seconds_until_cancelled(true).unwrap();
     assert!((120..150).contains(&alone) && (420..450).contains(&with_autoscaler), "{alone} s, {with_autoscaler} s");
 }
 

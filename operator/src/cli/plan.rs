@@ -124,8 +124,8 @@ async fn observe(client: &Client, nodes: &NodeSummary, cluster: CacheCluster) ->
 /// Lists the steps of a plan and whatever blocks further steps, including an invalid spec.
 fn describe_plan(plan: &ringmaster_plan::Plan) -> String {
     let steps = plan.steps.iter().map(|planned| format!("{:<18} {}\n", reconcile::kind(&planned.step), planned.why));
-    let (steps, rest) =
-        (String::from_iter(steps), with_problems(obstacles(plan), plan) + &describe_progress(&plan.status));
+    let steps = String::from_iter(steps);
+    let rest = with_problems(obstacles(plan), plan) + &describe_progress(&plan.status);
     match (steps.is_empty(), rest.is_empty()) {
         (true, true) => "The operator has nothing to do.\n".to_owned(),
         (true, false) => format!("No step can start now.\n{rest}"),

@@ -40,7 +40,8 @@ impl Cluster for Pods {
         let known = statuses.iter().filter_map(|(id, status)| Some((status.generation, status.ring_epoch?, *id)));
         let (.., member) = known.max().context("no member that has the ring responds: see `ringmaster status`")?;
         // The ring lists its buckets only for a request with the token.
-        let (endpoint, members) = (self.endpoint(member).await?, Members::default());
+        let endpoint = self.endpoint(member).await?;
+        let members = Members::default();
         let ring = members.send(&endpoint, Method::GET, "/v1/ring", Some(&self.token), Bytes::new(), RING_TIMEOUT);
         let (status, ring) = ring.await?;
         anyhow::ensure!(status.is_success(), "member {member} responded with {status}");
@@ -61,8 +62,8 @@ impl Pods {
         if let Some((_, endpoint, _)) = self.connected.as_ref().filter(|(to, ..)| *to == member) {
             return Ok(endpoint.clone());
         }
-        let (namespace, name) =
-            (self.cluster.namespace().unwrap_or_default(), names::pod(&self.cluster.name_any(), member));
+        let namespace = self.cluster.namespace().unwrap_or_default();
+        let name = names::pod(&self.cluster.name_any(), member);
         let pod =
             reconcile::with_timeout("get pod", Api::<Pod>::namespaced(self.client.clone(), &namespace).get(&name))
                 .await?;

@@ -29,7 +29,8 @@ pub(crate) fn report(target: &Target) -> anyhow::Result<()> {
 }
 
 async fn collect_report(client: &Client, members: &Members, cluster: &CacheCluster) -> String {
-    let (namespace, name) = (cluster.namespace().unwrap_or_default(), cluster.name_any());
+    let namespace = cluster.namespace().unwrap_or_default();
+    let name = cluster.name_any();
     let of_cluster = reconcile::cluster_selector(&cluster.uid().unwrap_or_default());
     let about_it = ListParams::default().fields(&format!("involvedObject.name={name}"));
     let mut report = Report(format!("ringmaster {}, {}\n", env!("CARGO_PKG_VERSION"), Timestamp::now()));

@@ -72,7 +72,8 @@ async fn check_authorities(client: &Client, cluster: &CacheCluster) -> anyhow::R
 
 fn patch(cluster: &CacheCluster, is_bucket: bool, options: &Sidecar) -> anyhow::Result<String> {
     let Sidecar { name, image, .. } = options;
-    let (ca_config_map, tls_secret) = (options.ca_config_map.as_deref(), options.tls_secret.as_deref());
+    let ca_config_map = options.ca_config_map.as_deref();
+    let tls_secret = options.tls_secret.as_deref();
     ensure!(
         tls_secret.is_some() || !cluster.spec.tls.as_ref().is_some_and(Tls::requires_client_certificates),
         "{name} requires client certificates: name the application's Secret with --tls-secret"

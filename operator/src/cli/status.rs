@@ -54,7 +54,8 @@ fn overview(
     statuses: &BTreeMap<MemberId, MemberStatus>,
     certificate_left_s: Option<i64>,
 ) -> String {
-    let (name, status) = (cluster.name_any(), cluster.status.clone().unwrap_or_default());
+    let name = cluster.name_any();
+    let status = cluster.status.clone().unwrap_or_default();
     let ready = status.conditions.iter().find(|condition| condition.type_ == "Ready");
     let ready = ready.map_or("NotReady", |ready| if ready.status == "True" { "Ready" } else { &ready.reason });
     let tls = cluster
@@ -77,7 +78,8 @@ fn overview(
     let memory_max = Bytes::parse(&status.memory).ok();
     for member in &status.members {
         let shard = member.shard.map(|shard| shard.to_string()).unwrap_or_default();
-        let (role, state) = (format!("{:?}", member.role), format!("{:?}", member.state));
+        let role = format!("{:?}", member.role);
+        let state = format!("{:?}", member.state);
         let memory = status_json::reported_by(&name, member, statuses)
             .filter(|reported| reported.shard.is_some())
             .map(|reported| memory_usage(reported.used_bytes, memory_max));
@@ -154,7 +156,9 @@ pub(super) fn mebibytes(bytes: u64) -> String {
 pub(super) fn describe_progress(status: &CacheClusterStatus) -> String {
     let lines = status.replacing.iter().map(|replacement| {
         let spare = Some(replacement.spare.as_str()).filter(|spare| !spare.is_empty()).unwrap_or("a spare");
-        let (member, reason, waiting_for) = (&replacement.member, &replacement.reason, &replacement.waiting_for);
+        let member = &replacement.member;
+        let reason = &replacement.reason;
+        let waiting_for = &replacement.waiting_for;
         format!("replacing {member} ({reason}) with {spare}: waiting for {waiting_for}\n")
     });
     let moves = status.moves.iter().map(|moved| format!("moving {moved}\n"));

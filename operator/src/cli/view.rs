@@ -43,7 +43,8 @@ pub(crate) fn view(options: ViewOptions) -> anyhow::Result<()> {
     blocking(async {
         let client = client()?;
         let mut poller = Poller { members: members(&client), cluster: read(&client, &options.target).await?, client };
-        let (client, cluster) = (poller.client.clone(), poller.cluster.clone());
+        let client = poller.client.clone();
+        let cluster = poller.cluster.clone();
         let measure = move || super::top::measure(client.clone(), cluster.clone(), TopOptions::DEFAULT).boxed();
         let page = view::LivePage::serve(loopback::listen(options.port)?, Box::new(measure))?;
         println!("{} shows {}. Press Ctrl-C to stop.", page.url(), poller.cluster.name_any());
@@ -75,7 +76,8 @@ impl Poller {
 
     async fn poll(&mut self) -> Picture {
         let mut missing = Vec::new();
-        let (namespace, name) = (self.cluster.namespace().unwrap_or_default(), self.cluster.name_any());
+        let namespace = self.cluster.namespace().unwrap_or_default();
+        let name = self.cluster.name_any();
         match reconcile::read(&self.client, &namespace, &name).await {
             Ok(Some(cluster)) => self.cluster = cluster,
             Ok(None) => missing.push(format!("{name} was deleted. This is its last known state.")),

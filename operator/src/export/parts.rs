@@ -129,7 +129,8 @@ impl<C: Cluster> Parts<C> {
         let response = timeout(IDLE_TIMEOUT, self.members.send_directly(endpoint, Some(token), request));
         let mut response = response.await.context("no response")??;
         ensure!(response.status().is_success(), "it responded with {}", response.status());
-        let (mut spool, mut received) = (SpooledTempFile::new(MEMORY_BYTES_MAX), 0);
+        let mut spool = SpooledTempFile::new(MEMORY_BYTES_MAX);
+        let mut received = 0;
         while let Some(frame) = timeout(IDLE_TIMEOUT, response.frame()).await.context("the response stalled")? {
             progress.show(received);
             let bytes = frame?.into_data().unwrap_or_default();

@@ -20,9 +20,11 @@ pub(super) struct PlaygroundBuckets {
 
 impl PlaygroundBuckets {
     pub(super) fn of(manifest: &Documents) -> anyhow::Result<Self> {
-        let (mut wanted, mut generated) = (Vec::<DesiredBucket>::new(), Vec::new());
+        let mut wanted = Vec::<DesiredBucket>::new();
+        let mut generated = Vec::new();
         for mut resource in manifest.buckets.iter().cloned() {
-            let (name, cluster) = (resource.name_any(), manifest.cluster.name_any());
+            let name = resource.name_any();
+            let cluster = manifest.cluster.name_any();
             ensure!(
                 resource.spec.cluster == cluster,
                 "the CacheBucket {name} refers to the cluster {}, not {cluster}",
@@ -68,7 +70,8 @@ impl PlaygroundBuckets {
                     let open = open.map(|bucket| memcached.saturating_add(bucket.db.into()));
                     let open =
                         open.map(|port| format!("\nOpen bucket {name}: memcached without a password at {HOST}:{port}"));
-                    let (password, open) = (generated.as_deref().unwrap_or("PASSWORD"), open.unwrap_or_default());
+                    let password = generated.as_deref().unwrap_or("PASSWORD");
+                    let open = open.unwrap_or_default();
                     format!("Bucket {name}: redis://{name}:{password}@{HOST}:{port}{open}")
                 }
                 _ => format!("Bucket {name} was rejected: {}", status(&bucket.resource, &verdict, None, now).message),

@@ -74,7 +74,8 @@ impl Kubelet {
         certificate_files: Option<CertificateFiles>,
         port: u16,
     ) -> Self {
-        let (members, next_uid) = (BTreeMap::new(), 0);
+        let members = BTreeMap::new();
+        let next_uid = 0;
         Self {
             folder,
             token_file,

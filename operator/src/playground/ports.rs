@@ -63,7 +63,8 @@ impl Ports {
 
 impl Reservation {
     fn add(&mut self, port: u16) -> io::Result<()> {
-        let (claim, socket) = (loopback::claim(port)?, TcpSocket::new_v4()?);
+        let claim = loopback::claim(port)?;
+        let socket = TcpSocket::new_v4()?;
         socket.set_reuseaddr(true)?;
         socket.bind((Ipv4Addr::LOCALHOST, port).into())?;
         self.0.push((claim, socket));
@@ -84,7 +85,8 @@ mod tests {
     async fn another_playground_skips_ports_that_a_member_has_yet_to_bind() {
         let base = PlaygroundPorts::reserve();
         let reserve = || Ports::reserve(base.first, BTreeSet::new(), true).unwrap();
-        let ((ours, _kept), (theirs, _also_kept)) = (reserve(), reserve());
+        let (ours, _kept) = reserve();
+        let (theirs, _also_kept) = reserve();
         assert_eq!(ours.all().chain(theirs.all()).collect::<BTreeSet<u16>>().len(), 14);
         for port in ours.all() {
             assert_ne!(loopback::listen(port).unwrap().local_addr().unwrap().port(), port);

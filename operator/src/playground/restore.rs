@@ -160,7 +160,8 @@ impl RestoreJob {
     }
 
     fn spawn(&self, task: &RestoreTask, world: &World) -> anyhow::Result<Child> {
-        let (access, folder) = (world.member_access().context("there is no ring")?, folder(world));
+        let access = world.member_access().context("there is no ring")?;
+        let folder = folder(world);
         std::fs::create_dir_all(&folder)?;
         std::fs::write(folder.join("result"), "")?;
         let path = |option: &str, path: &Path| format!("--{option}={}", path.display());

@@ -33,7 +33,8 @@ pub(super) fn render(world: &World, format: Format) -> String {
 }
 
 fn member_fields(world: &World, member: &MemberReport) -> Value {
-    let (id, (pid, ports)) = (world.member_named(&member.name), world.process(&member.name).unzip());
+    let id = world.member_named(&member.name);
+    let (pid, ports) = world.process(&member.name).unzip();
     json!({
         "id": id.map(|id| id.0),
         "ring": Some(world.raft_role(&member.name)).filter(|role| !role.is_empty()),
@@ -46,7 +47,8 @@ fn member_fields(world: &World, member: &MemberReport) -> Value {
 
 /// Without `has_all_ports`, the table shows only the client ports, and fits into a narrower terminal.
 pub(super) fn table(world: &World, has_all_ports: bool) -> String {
-    let (status, mut text) = (world.status(), String::new());
+    let status = world.status();
+    let mut text = String::new();
     let is_shown = |heading| match heading {
         "PROXY" | "MEMCACHED" | "HTTP-API" | "METRICS" | "PEER" => has_all_ports,
         "SENTINEL" => has_all_ports && world.cluster().spec.sentinel.is_some(),

@@ -438,7 +438,8 @@ impl World {
 impl Site for World {
     async fn survey(&mut self) -> anyhow::Result<Survey> {
         let observed = self.observe().await;
-        let (endpoints, bootstraps) = (self.kubelet.endpoints(), self.next_bootstraps.clone());
+        let endpoints = self.kubelet.endpoints();
+        let bootstraps = self.next_bootstraps.clone();
         Ok(Survey { observed, endpoints, token: self.token.clone(), bootstraps })
     }
 

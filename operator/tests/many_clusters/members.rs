@@ -96,7 +96,8 @@ impl Kubelet {
     }
 
     async fn start(&self, api: &FakeApi, set: &Value) {
-        let (metadata, labels) = (&set["metadata"], &set["spec"]["template"]["metadata"]["labels"]);
+        let metadata = &set["metadata"];
+        let labels = &set["spec"]["template"]["metadata"]["labels"];
         let label = |key: &str| labels[key].as_str().unwrap_or_default();
         let uid = label(names::LABEL_CLUSTER);
         let cluster = self.cluster(uid);
@@ -111,7 +112,8 @@ impl Kubelet {
         let listener = tokio::net::TcpListener::bind((host, names::HTTP_PORT)).await.unwrap();
         tokio::spawn(async move { axum::serve(listener, router.with_state(member)).await });
 
-        let (name, namespace) = (format!("{}-0", metadata["name"].as_str().unwrap()), &metadata["namespace"]);
+        let name = format!("{}-0", metadata["name"].as_str().unwrap());
+        let namespace = &metadata["namespace"];
         let path = format!("/api/v1/namespaces/{}/pods/{name}", namespace.as_str().unwrap());
         let since = "2026-01-15T08:00:00Z";
         let conditions =

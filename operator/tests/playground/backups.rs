@@ -133,7 +133,8 @@ impl ShardWriter {
     }
 
     fn write_until(&mut self, stop: &AtomicBool, per_second: usize) {
-        let (began, before) = (Instant::now(), self.sent.len());
+        let began = Instant::now();
+        let before = self.sent.len();
         while !stop.load(Ordering::Relaxed) {
             let due = before + began.elapsed().as_millis() as usize * per_second / 1_000;
             let requests: Vec<Request> = (self.sent.len()..due).map(|number| words(&self.any_write(number))).collect();
@@ -145,8 +146,10 @@ impl ShardWriter {
     }
 
     fn any_write(&mut self, number: usize) -> String {
-        let (tag, large) = (&self.tags[self.random.gen_range(0..400)], 4 * self.random.gen_range(0..2));
-        let (large, element) = (&self.tags[large..], format!("{:024}", self.random.gen_range(0..12_000)));
+        let tag = &self.tags[self.random.gen_range(0..400)];
+        let large = 4 * self.random.gen_range(0..2);
+        let large = &self.tags[large..];
+        let element = format!("{:024}", self.random.gen_range(0..12_000));
         match self.random.gen_range(0..12) {
             0 => format!("INCR {tag}count"),
             1 => format!("SET {tag}text {number} PXAT {}", FAR_FUTURE_MS + number as u64),
@@ -190,7 +193,9 @@ fn a_backup_under_2000_writes_a_second_is_restored_into_twice_the_shards_as_of_i
     let mut writers: Vec<_> =
         primaries.iter().zip(SlotRange::split(2)).map(|(at, slots)| ShardWriter::new(at, slots)).collect();
     writers.iter_mut().for_each(ShardWriter::fill);
-    let (stop, filled, began) = (AtomicBool::new(false), writers[0].sent.len(), Instant::now());
+    let stop = AtomicBool::new(false);
+    let filled = writers[0].sent.len();
+    let began = Instant::now();
     let output = thread::scope(|scope| {
         writers.iter_mut().for_each(|writer| drop(scope.spawn(|| writer.write_until(&stop, 1_000))));
         thread::sleep(Duration::from_millis(500));
@@ -199,9 +204,11 @@ fn a_backup_under_2000_writes_a_second_is_restored_into_twice_the_shards_as_of_i
         output.unwrap()
     });
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let (written, took) = (writers.iter().map(|writer| writer.sent.len() - filled).sum::<usize>(), began.elapsed());
+    let written = writers.iter().map(|writer| writer.sent.len() - filled).sum::<usize>();
+    let took = began.elapsed();
     println!("{written} writes in {took:.1?}: {}", String::from_utf8_lossy(&output.stdout));
-    let (at_the_end, index) = (digests(&source, "Primary"), index(&s3, "busy"));
+    let at_the_end = digests(&source, "Primary");
+    let index = index(&s3, "busy");
     drop(source);
     assert!(
         index.shards.iter().all(|shard| shard.parts.len() > 1 && shard.position.seq.0 > filled as u64),
@@ -257,8 +264,9 @@ fn with_tls_and_a_password_buckets_tags_and_functions_come_back_although_members
             .arg(key % 3)
             .exec(&mut shop)
             .unwrap();
-        let ((), (), ()) =
-            (blog.set(key, "blog").unwrap(), gone.set(key, 1).unwrap(), admin.set(key, large(key)).unwrap());
+        let () = blog.set(key, "blog").unwrap();
+        let () = gone.set(key, 1).unwrap();
+        let () = admin.set(key, large(key)).unwrap();
     }
     redis::cmd("FLUSHTAG").arg(0).exec(&mut shop).unwrap();
     // Kill the replica that the backup reads in one shard, and the primary of another shard.

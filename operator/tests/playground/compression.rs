@@ -49,7 +49,8 @@ fn compressed_values(playground: &Playground, role: &str) -> u64 {
 
 #[test]
 fn twice_the_memory_survives_a_drain_scaling_a_power_cut_a_restore_and_switching_off() {
-    let (s3, memory) = (S3::start(), json!({"max": MEMORY_BYTES, "policy": "noeviction", "compression": "Zstd"}));
+    let s3 = S3::start();
+    let memory = json!({"max": MEMORY_BYTES, "policy": "noeviction", "compression": "Zstd"});
     let spec = json!({"memory": memory, "storage": {"type": "Volume", "sync": "always"}});
     let playground = Playground::start_from(&manifest(SHARDS, spec, &[]));
     playground.wait_for_shards(2);

@@ -41,7 +41,8 @@ fn connect(member: &Member) -> redis::Connection {
 
 /// Sends a command for each of `count` keys, and returns the replies.
 fn for_keys<T: redis::FromRedisValue>(member: &Member, command: &str, prefix: &str, count: usize) -> Vec<T> {
-    let (mut connection, value) = (connect(member), (command == "SET").then(|| "x".repeat(1_000)));
+    let mut connection = connect(member);
+    let value = (command == "SET").then(|| "x".repeat(1_000));
     let send = |numbers: &[usize]| {
         let mut pipeline = redis::pipe();
         numbers.iter().for_each(|number| _ = pipeline.cmd(command).arg(format!("{prefix}:{number}")).arg(&value));
@@ -66,7 +67,8 @@ fn fill_and_read(playground: &Playground, primary: &Member, [reader, other]: [&M
 fn assert_hot_keys_stay(primary: &Member) {
     for_keys::<()>(primary, "SET", "new", NEW);
     let kept = |prefix, count| for_keys::<usize>(primary, "EXISTS", prefix, count).into_iter().sum::<usize>();
-    let (hot, unread) = (kept("hot", HOT), kept("unread", UNREAD));
+    let hot = kept("hot", HOT);
+    let unread = kept("unread", UNREAD);
     println!("{hot} of {HOT} hot keys and {unread} of {UNREAD} unread ones stay");
     assert!(hot >= HOT * 95 / 100 && unread < UNREAD - HOT, "{hot} hot keys and {unread} unread ones stay");
 }

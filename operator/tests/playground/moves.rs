@@ -117,7 +117,8 @@ fn scaling_down_stops_for_good_when_the_data_cannot_move_to_the_tier() {
         "{apiVersion: cache.ringmaster.dev/v1alpha1, kind: CacheCluster, metadata: {name: playground}, spec: {shards: 2, \
         copies: 1, auth: {generatePassword: false}, memory: {max: 16Mi, policy: noeviction}, storage: {type: Volume, tier: {size: 64Mi}}}}",
     );
-    let (mut client, value) = (playground.client(), "x".repeat(10_000));
+    let mut client = playground.client();
+    let value = "x".repeat(10_000);
     for key in 0..2_200 {
         let () = client.rpush(key, &value).unwrap();
     }

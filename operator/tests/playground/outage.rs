@@ -24,7 +24,8 @@ fn healthy_shards_serve_while_a_majority_of_the_voters_is_stopped() {
     assert!(!counters.is_empty());
 
     stopped.iter().for_each(|voter| signal(voter.pid, Signal::STOP));
-    let (began, mut count) = (Instant::now(), 0_u64);
+    let began = Instant::now();
+    let mut count = 0_u64;
     while began.elapsed() < outage {
         thread::sleep(Duration::from_millis(10));
         count += 1;

@@ -82,7 +82,8 @@ fn buckets_and_tags_are_restored_from_snapshots_and_logs_without_flushed_keys() 
         playground.wait_until_all_reply("+OK", &format!("AUTH {name} {name}-password"));
         playground.cluster_for(&format!("{name}:{name}-password@")).get_connection().unwrap()
     };
-    let (mut shop, mut blog) = (connect("shop"), connect("blog"));
+    let mut shop = connect("shop");
+    let mut blog = connect("blog");
     let flush = |shop: &mut ClusterConnection, tag: u32| redis::cmd("FLUSHTAG").arg(tag).exec(shop).unwrap();
     for key in 0..200 {
         redis::cmd("SET").arg(key).arg("shop").arg("TAGS").arg(1).arg(key % 4).exec(&mut shop).unwrap();
@@ -99,7 +100,8 @@ fn buckets_and_tags_are_restored_from_snapshots_and_logs_without_flushed_keys() 
     let () = blog.set(7, "blog").unwrap();
 
     cut_power(&playground);
-    let (mut shop, mut blog) = (connect("shop"), connect("blog"));
+    let mut shop = connect("shop");
+    let mut blog = connect("blog");
     flush(&mut shop, 2);
     for key in 0..200 {
         assert_eq!(shop.get::<_, Option<String>>(key).unwrap().as_deref(), (key % 4 == 3).then_some("shop"), "{key}");

@@ -80,8 +80,8 @@ impl Cluster {
         for bucket in &scenario.tenants[1..] {
             playground.wait_for_line(&format!("Bucket {}: ", bucket.name))?;
         }
-        let (topology, tls) =
-            (Arc::new(Mutex::new(Topology::read(&playground)?)), scenario.has_tls.then(|| Arc::new(tls)));
+        let topology = Arc::new(Mutex::new(Topology::read(&playground)?));
+        let tls = scenario.has_tls.then(|| Arc::new(tls));
         Ok(Self {
             ports: playground.status()?.ports,
             sidecars: scenario.has_sidecars.then(|| Sidecars::start(&topology, tls.as_ref())),
@@ -142,7 +142,8 @@ impl Cluster {
     /// Returns the status and the body of the response.
     pub fn send_http(&self, port: u16, request: &http::Request<'_>) -> anyhow::Result<(u16, Vec<u8>)> {
         let Some(tls) = &self.tls else { return Ok(request.send(port, HANG_TIMEOUT)?) };
-        let (connector, name) = (TlsConnector::from(Arc::clone(tls)), TLS_NAME.try_into()?);
+        let connector = TlsConnector::from(Arc::clone(tls));
+        let name = TLS_NAME.try_into()?;
         Ok(http::block_on(HANG_TIMEOUT, async {
             let socket = tokio::net::TcpStream::connect(("127.0.0.1", port)).await?;
             socket.set_nodelay(true)?;

@@ -77,7 +77,8 @@ fn main() -> anyhow::Result<()> {
         return Ok(std::fs::remove_dir_all(&directory)?);
     }
     let deadline = Instant::now() + Duration::from_secs(options.seconds);
-    let (mut passed, mut failed) = (0, Vec::new());
+    let mut passed = 0;
+    let mut failed = Vec::new();
     for seed in u64::from(options.seed.unwrap_or_else(rand::random)).. {
         let scenario = Scenario::generate(seed, options.compression, options.sidecars);
         println!("seed {seed}: {scenario}");

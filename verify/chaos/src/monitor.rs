@@ -38,7 +38,8 @@ impl<'a> Monitor<'a> {
     pub fn poll(&self) -> anyhow::Result<()> {
         let mut members = self.members.lock();
         for process in self.cluster.playground.processes() {
-            let (id, pid) = (process.member, process.pid);
+            let id = process.member;
+            let pid = process.pid;
             let member = match members.entry(id) {
                 Entry::Occupied(entry) => entry.into_mut(),
                 Entry::Vacant(entry) => entry.insert(Member { pid, log: File::open(&process.log)?, peak_bytes: 0 }),
@@ -46,7 +47,8 @@ impl<'a> Monitor<'a> {
             let previous = std::mem::replace(&mut member.pid, pid);
             ensure!(previous == pid || self.killed.lock().contains(&previous), "member {id} exited by itself");
             member.peak_bytes = member.peak_bytes.max(peak_bytes(pid).unwrap_or(0));
-            let (peak, limit) = (member.peak_bytes, self.cluster.limit_bytes);
+            let peak = member.peak_bytes;
+            let limit = self.cluster.limit_bytes;
             ensure!(peak <= limit, "member {id} used {peak} bytes, and its pod's limit would be {limit}");
         }
         Ok(())
@@ -54,7 +56,9 @@ impl<'a> Monitor<'a> {
 
     /// Records the slots of the full syncs and slot migrations that members are receiving.
     pub fn sample_scans(&self) {
-        let (topology, mut synced, mut migrated) = (self.cluster.topology(), Vec::new(), Vec::new());
+        let topology = self.cluster.topology();
+        let mut synced = Vec::new();
+        let mut migrated = Vec::new();
         for status in topology.processes.iter().filter_map(|process| process.get::<MemberStatus>("/v1/status").ok()) {
             let shard = status.sync.and(status.shard).and_then(|shard| topology.ring.shards.get(&shard));
             synced.extend(shard.iter().flat_map(|shard| &shard.slots));

@@ -35,7 +35,8 @@ pub fn run(scenario: Scenario, program: Option<&Path>, directory: &Path) -> anyh
     let cluster = Cluster::start(scenario, program, directory)?;
     let registers = Registers::default();
     let clients = workloads::create_clients(&cluster, &registers)?;
-    let (monitor, history) = (Monitor::new(&cluster), History::create(directory, "events")?);
+    let monitor = Monitor::new(&cluster);
+    let history = History::create(directory, "events")?;
     let round = Round { findings: Mutex::default(), start: Barrier::new(clients.len() + 1), is_over: false.into() };
     let mut events = EventRunner::new(&cluster, &monitor, &history);
     events.settle()?;

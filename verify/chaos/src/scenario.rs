@@ -168,7 +168,9 @@ impl Scenario {
         let full_at_bytes = is_full.then_some(capacity);
         self.tenants.push(Tenant { name: "default", full_at_bytes, may_get_oom, eviction });
         for (name, placement, quota) in BUCKETS {
-            let (exists, is_full, rejects): (bool, bool, bool) = (rng.gen_ratio(2, 3), rng.r#gen(), rng.r#gen());
+            let exists: bool = rng.gen_ratio(2, 3);
+            let is_full: bool = rng.r#gen();
+            let rejects: bool = rng.r#gen();
             if !exists {
                 continue;
             }
@@ -190,7 +192,8 @@ impl Scenario {
     fn generate_events(&mut self, rng: &mut StdRng) {
         let mut shards = self.shards;
         while self.events.len() < EVENTS {
-            let (target, new_shards) = (rng.gen_range(0..60), rng.gen_range(1..=SHARDS_MAX));
+            let target = rng.gen_range(0..60);
+            let new_shards = rng.gen_range(1..=SHARDS_MAX);
             let has_room = new_shards > shards || !self.tenants[0].may_get_oom;
             let event = match rng.gen_range(0..22) {
                 0..4 => Event::Cordon { target },

@@ -120,7 +120,8 @@ impl<'a> Session<'a> {
 
     /// The outcomes of all requests that were sent.
     pub fn receive(&mut self) -> anyhow::Result<Vec<Outcome>> {
-        let (mut outcomes, mut is_misrouted) = (Vec::new(), false);
+        let mut outcomes = Vec::new();
+        let mut is_misrouted = false;
         for (request, ports) in std::mem::take(&mut self.pending) {
             let mut parts = Vec::new();
             for port in ports {
@@ -257,7 +258,8 @@ impl<'a> Session<'a> {
         }
         let is_complete = replies.len() == count;
         replies.dedup();
-        let (summary, end) = (short_list(&replies, " ", short_reply), if is_complete { "" } else { "(disconnected)" });
+        let summary = short_list(&replies, " ", short_reply);
+        let end = if is_complete { "" } else { "(disconnected)" };
         self.client.history.record(format_args!("{:?} {port}: {request} -> {summary}{end}", self.route));
         Ok(is_complete.then_some(replies))
     }

@@ -41,7 +41,9 @@ pub fn run(elements: usize, only: &str, program: Option<&Path>, directory: &Path
     ensure!(!rows.is_empty(), "no row contains {only}");
     let mut findings = 0;
     for rows in rows.chunk_by(|a, b| a.kind == b.kind) {
-        let (sweep, kind, started) = (Sweep::start(elements, program, directory)?, rows[0].kind, Instant::now());
+        let sweep = Sweep::start(elements, program, directory)?;
+        let kind = rows[0].kind;
+        let started = Instant::now();
         let mut check = |what: String, outcome: anyhow::Result<()>| {
             findings += usize::from(outcome.is_err());
             outcome.unwrap_or_else(|error| println!("FINDING, {what}: {error:#}"));
@@ -96,7 +98,8 @@ impl Sweep {
             "maintenance": {"lingerSeconds": 0},
         });
         let cluster = resource("CacheCluster", NAME, spec);
-        let (limit_bytes, manifest) = (limit_bytes(cluster.clone())?, cluster.to_string());
+        let limit_bytes = limit_bytes(cluster.clone())?;
+        let manifest = cluster.to_string();
         // Members read the limit as they would in a pod.
         std::fs::create_dir_all(directory)?;
         std::fs::write(directory.join("memory.max"), limit_bytes.to_string())?;
@@ -207,7 +210,8 @@ impl Sweep {
 
     fn check_memory(&self) -> anyhow::Result<()> {
         for Process { member, pid, .. } in self.playground.processes() {
-            let (peak, limit) = (peak_bytes(pid).unwrap_or(0), self.limit_bytes);
+            let peak = peak_bytes(pid).unwrap_or(0);
+            let limit = self.limit_bytes;
             if peak > limit {
                 // Reset the peak, so that later rows are judged by their own.
                 std::fs::write(format!("/proc/{}/clear_refs", pid.as_raw_nonzero()), "5")?;

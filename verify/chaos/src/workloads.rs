@@ -116,7 +116,8 @@ pub fn create_clients<'a>(cluster: &'a Cluster, registers: &'a Registers) -> any
         for tenant in tenants {
             let name = format!("{}-{kind}", tenant.name);
             let history = History::create(&cluster.directory, &name)?;
-            let (seed, counts) = (rng.r#gen(), Default::default());
+            let seed = rng.r#gen();
+            let counts = Default::default();
             clients.push(Client { name, cluster, tenant, database, history, registers, constructor, seed, counts });
         }
     }

@@ -99,7 +99,8 @@ impl Cluster {
         }
         cluster.sidecar = has_sidecar.then(|| cluster.start_sidecar()).transpose()?;
         cluster.first_epoch = cluster.shard()?.epoch.0;
-        let (playground, handovers) = (Arc::clone(&cluster.playground), Arc::clone(&cluster.handovers));
+        let playground = Arc::clone(&cluster.playground);
+        let handovers = Arc::clone(&cluster.handovers);
         cluster.proposer = (route == Route::Handovers)
             .then(|| std::thread::spawn(move || hand_over_every_second(&playground, &handovers)));
         Ok(cluster)
@@ -114,7 +115,8 @@ impl Cluster {
             let processes = self.playground.processes();
             processes[usize::try_from(seed)? % processes.len()].proxy_port
         } else {
-            let (ring, shard) = (self.playground.ring()?, self.shard()?);
+            let ring = self.playground.ring()?;
+            let shard = self.shard()?;
             let replica = shard.in_sync.keys().find(|member| **member != shard.primary.member);
             let present = replica.and_then(|member| ring.members.get(member)?.present.as_ref());
             present.context("no replica is in sync")?.address.client_port
@@ -174,7 +176,8 @@ impl Cluster {
         let is_copy = |process: &Process| ring.shard_of_member(process.member).is_some();
         let copies = self.playground.processes().into_iter().filter(is_copy);
         let port = |process: Process| if self.route == Route::Proxy { process.proxy_port } else { process.client_port };
-        let (ports, turn) = (Vec::from_iter(copies.map(port)), AtomicUsize::new(0));
+        let ports = Vec::from_iter(copies.map(port));
+        let turn = AtomicUsize::new(0);
         Ok(Sidecar::start(move || Some(ports[turn.fetch_add(1, Ordering::Relaxed) % ports.len()]), None))
     }
 

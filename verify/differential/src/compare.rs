@@ -132,7 +132,8 @@ pub const KNOWN_DIFFERENCES: &[KnownDifference] = &[
                 "SORT" | "SORT_RO" | "EVALSHA" | "EVALSHA_RO" => true,
                 _ => false,
             };
-            let (mut valkey, mut ours) = (valkey.clone(), ours.clone());
+            let mut valkey = valkey.clone();
+            let mut ours = ours.clone();
             valkey.sort_all();
             ours.sort_all();
             sorts && valkey == ours && has_zero_byte(&ours)
@@ -253,7 +254,8 @@ pub fn compare_within(skew_ms: i64, command: &Command, valkey: &Reply, ours: &Re
     if valkey == ours {
         return Comparison::Same;
     }
-    let (a, b) = (normalize(command, valkey.clone()), normalize(command, ours.clone()));
+    let a = normalize(command, valkey.clone());
+    let b = normalize(command, ours.clone());
     if a == b || is_nearly_same_time(skew_ms, command, &a, &b) {
         return Comparison::Same;
     }

@@ -59,7 +59,8 @@ impl Observer {
         for _ in MARKERS {
             self.control.read_reply()?;
         }
-        let (mut events, mut markers) = (Vec::new(), 0);
+        let mut events = Vec::new();
+        let mut markers = 0;
         while markers < MARKERS.len() {
             let message = self.listener.read_reply()?;
             let [_, _, channel, key] = message.elements() else { anyhow::bail!("{message} is no notification") };

@@ -250,13 +250,17 @@ impl<'g> Generator<'g> {
         }
         let is_list = self.rng.gen_range(0..5) < 3;
         let kind = if is_list { "l" } else { "z" };
-        let (first, second) = (self.word(kind), self.word(kind));
+        let first = self.word(kind);
+        let second = self.word(kind);
         let keys = [first.clone(), second.clone()];
         let woken_key = if self.one_in(4) { second.clone() } else { first.clone() };
         let timeout = if self.profile.in_cluster { "20" } else { "2" };
         let mut text = |choices: &[&str]| choices[self.rng.gen_range(0..choices.len())].as_bytes().to_vec();
-        let (left, right) = (text(&["LEFT", "RIGHT"]), text(&["LEFT", "RIGHT"]));
-        let (low, pop, push) = (text(&["MIN", "MAX"]), text(&["BLPOP", "BRPOP"]), text(&["LPUSH", "RPUSH"]));
+        let left = text(&["LEFT", "RIGHT"]);
+        let right = text(&["LEFT", "RIGHT"]);
+        let low = text(&["MIN", "MAX"]);
+        let pop = text(&["BLPOP", "BRPOP"]);
+        let push = text(&["LPUSH", "RPUSH"]);
         let take = text(&["BZPOPMIN", "BZPOPMAX"]);
         let word = |text: &str| text.as_bytes().to_vec();
         // BLMOVE and BRPOPLPUSH block only on their source key, so the write must go to that key.
@@ -289,8 +293,10 @@ impl<'g> Generator<'g> {
     fn blocking_read_step(&mut self) -> Step {
         let word = |text: &str| text.as_bytes().to_vec();
         let number = self.rng.gen_range(0..2);
-        let (key, other) = (self.key("w", number), self.key("w", 9));
-        let (block, streams) = (word(if self.profile.in_cluster { "20000" } else { "2000" }), word("STREAMS"));
+        let key = self.key("w", number);
+        let other = self.key("w", 9);
+        let block = word(if self.profile.in_cluster { "20000" } else { "2000" });
+        let streams = word("STREAMS");
         // IDs only increase. Avoid `$` in a cluster, where a retry after a handover would resolve it to a later ID.
         let end = format!("{}-5", 1_000 + self.entries).into();
         let end = if self.profile.in_cluster || self.one_in(2) { end } else { word("$") };

@@ -192,7 +192,8 @@ pub fn string_stages(key: &str, rng: &mut StdRng) -> Vec<Vec<Command>> {
     for bytes in STRING_BYTES.into_iter().chain(STRING_BYTES.into_iter().rev()) {
         let text = format!("word{}", rng.gen_range(0..1_000)).repeat(bytes);
         lines.extend((bytes - 1..=bytes + 1).map(|len| format!("SET {key} {}; GET {key}", &text[..len])));
-        let (at, shorter) = (bytes - 2, &text[..bytes - 1]);
+        let at = bytes - 2;
+        let shorter = &text[..bytes - 1];
         lines.push(format!("SET {key} {shorter}; APPEND {key} a; APPEND {key} b; COPY {key} {key}:{bytes} REPLACE"));
         lines.push(format!("SETRANGE {key} {at} range; GETRANGE {key} -9 -1; BITCOUNT {key}"));
     }
@@ -269,9 +270,12 @@ impl Run<'_> {
     }
 
     fn add(&mut self, numbers: &[usize]) {
-        let (key, count, names) = (self.key, numbers.len(), self.each(numbers, |number| self.name(number)));
+        let key = self.key;
+        let count = numbers.len();
+        let names = self.each(numbers, |number| self.name(number));
         let pairs = self.each(numbers, |number| format!("{} {}", self.name(number), self.text(number + 1)));
-        let (time, consumer) = (self.time(), self.consumer());
+        let time = self.time();
+        let consumer = self.consumer();
         let line = match self.wave.kind {
             Kind::Hash => format!("HSET {key} {pairs}"),
             Kind::ExpiringHash => format!("HSET {key} {pairs}; HEXPIREAT {key} {time} FIELDS {count} {names}"),
@@ -296,7 +300,9 @@ impl Run<'_> {
     }
 
     fn insert_into_list(&mut self, number: usize) {
-        let (key, name, rank) = (self.key, self.name(number), self.rank_of(number));
+        let key = self.key;
+        let name = self.name(number);
+        let rank = self.rank_of(number);
         self.push(match self.elements.get(rank) {
             None => format!("RPUSH {key} {name}"),
             Some(_) if rank == 0 => format!("LPUSH {key} {name}"),
@@ -306,7 +312,8 @@ impl Run<'_> {
     }
 
     fn remove(&mut self, numbers: &[usize]) {
-        let (key, names) = (self.key, self.each(numbers, |number| self.name(number)));
+        let key = self.key;
+        let names = self.each(numbers, |number| self.name(number));
         let is_acknowledged = self.rng.gen_bool(0.8);
         self.push(match self.wave.kind {
             Kind::Hash | Kind::ExpiringHash => format!("HDEL {key} {names}"),
@@ -322,7 +329,9 @@ impl Run<'_> {
 
     /// Removes consecutive elements, with one command for the range if there is one.
     fn remove_range(&mut self, start: usize, count: usize) {
-        let (key, end, len) = (self.key, start + count, self.elements.len());
+        let key = self.key;
+        let end = start + count;
+        let len = self.elements.len();
         let line = match self.wave.kind {
             Kind::SortedSet if start == 0 => format!("ZPOPMIN {key} {count}"),
             Kind::SortedSet if end == len => format!("ZPOPMAX {key} {count}"),
@@ -366,7 +375,8 @@ impl Run<'_> {
         let rank = self.rng.gen_range(0..=last);
         let later = last.min(rank + self.rng.gen_range(1..6));
         let absent = self.rng.gen_range(50_000..60_000);
-        let (time, consumer) = (self.time(), self.consumer());
+        let time = self.time();
+        let consumer = self.consumer();
         let word = |word: &str| match word {
             "K" => self.key.to_owned(),
             "O" => format!("{}:other", self.key),

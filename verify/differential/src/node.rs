@@ -35,7 +35,8 @@ impl Node {
     /// Starts a primary with cluster mode off. Its lease never expires, and its writes count as committed immediately.
     pub fn start(seed: u64, compresses: bool) -> anyhow::Result<Self> {
         let config = |seed| EngineConfig { hash_seed: [seed, 7], cluster_mode: false, ..EngineConfig::default() };
-        let (engine, copy) = (Arc::new(Engine::new(config(seed))), Engine::new(config(!seed)));
+        let engine = Arc::new(Engine::new(config(seed)));
+        let copy = Engine::new(config(!seed));
         let gate = Arc::new(Gate::default());
         let shared = Shared::new(ME, Arc::clone(&engine), Arc::clone(&gate), Services::default());
         let rings = watch::Sender::new(None);

@@ -159,7 +159,8 @@ impl<'a> Sequence<'a> {
     /// compares effects saves the time for the waves.
     fn compare_large_values(&mut self) -> anyhow::Result<()> {
         let waves: &[_] = if self.observers.take().is_some() { &[] } else { large::WAVES };
-        let (key, mut rng) = (format!("{HASH_TAG}large"), StdRng::seed_from_u64(self.seed));
+        let key = format!("{HASH_TAG}large");
+        let mut rng = StdRng::seed_from_u64(self.seed);
         self.run_stages(large::string_stages(&key, &mut rng))?;
         waves.iter().try_for_each(|wave| self.run_stages(wave.stages(&key, &mut rng)))
     }
@@ -309,14 +310,16 @@ impl<'a> Sequence<'a> {
     }
 
     fn compare_database(&mut self) -> anyhow::Result<bool> {
-        let (theirs, ours) = (state::keys(&mut self.theirs)?, state::keys(self.ours.target())?);
+        let theirs = state::keys(&mut self.theirs)?;
+        let ours = state::keys(self.ours.target())?;
         let mut same = theirs == ours;
         if !same {
             let only = |from: &[(Vec<u8>, String)], other: &[(Vec<u8>, String)]| {
                 let only = from.iter().filter(|key| !other.contains(key));
                 only.map(|(key, kind)| format!("{}:{kind}", key.escape_ascii())).collect::<Vec<_>>().join(" ")
             };
-            let (a, b) = (only(&theirs, &ours), only(&ours, &theirs));
+            let a = only(&theirs, &ours);
+            let b = only(&ours, &theirs);
             self.record_difference("keys", &format!("only Valkey has {a:?}, only Ringmaster has {b:?}"));
         }
         if (!self.in_cluster || self.at_proxy)
@@ -334,7 +337,8 @@ impl<'a> Sequence<'a> {
     /// Restores each server's dumps on the other server, and compares the restored values.
     fn restore_crosswise(&mut self, keys: &[(Vec<u8>, String)]) -> anyhow::Result<bool> {
         let dumps: Vec<Command> = keys.iter().map(|(key, _)| command(&[b"DUMP", key])).collect();
-        let (from_theirs, from_ours) = (self.theirs.call_all(&dumps)?, self.ours.target().call_all(&dumps)?);
+        let from_theirs = self.theirs.call_all(&dumps)?;
+        let from_ours = self.ours.target().call_all(&dumps)?;
         let restores = |dumps: &[Reply]| -> Vec<Command> {
             let pairs = keys.iter().zip(dumps);
             pairs.map(|((key, _), dump)| command(&[b"RESTORE", key, b"0", dump.text(), b"REPLACE"])).collect()

@@ -37,7 +37,8 @@ pub fn keys(target: &mut dyn Target) -> anyhow::Result<Vec<(Vec<u8>, String)>> {
 
 /// The sorted keys that a complete SCAN with a small COUNT returns.
 pub fn scan_keys(target: &mut dyn Target) -> anyhow::Result<Vec<Vec<u8>>> {
-    let (mut cursor, mut keys) = (b"0".to_vec(), Vec::new());
+    let mut cursor = b"0".to_vec();
+    let mut keys = Vec::new();
     loop {
         let replies = target.call_all(&[command(&[b"SCAN", &cursor, b"COUNT", b"3"])])?;
         let [next, found] = replies[0].elements() else { anyhow::bail!("SCAN replies {}", replies[0]) };

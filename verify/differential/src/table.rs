@@ -37,7 +37,8 @@ pub fn differences(theirs: &mut dyn Target) -> anyhow::Result<Vec<String>> {
     let ours = Reply::read(&mut ours.as_bytes())?;
     let mut lines = Vec::new();
     for (name, (theirs, ours)) in names.iter().zip(theirs[0].elements().iter().zip(ours.elements())) {
-        let (theirs, ours) = (theirs.elements(), ours.elements());
+        let theirs = theirs.elements();
+        let ours = ours.elements();
         if theirs.is_empty() {
             lines.push(format!("{name}: Valkey has no such command"));
             continue;
@@ -67,7 +68,8 @@ pub fn differences(theirs: &mut dyn Target) -> anyhow::Result<Vec<String>> {
                     .filter(|word| !INTERNAL.contains(&word.as_str()) && !UNSUPPORTED.contains(&word.as_str()))
                     .collect()
             };
-            let (theirs, ours) = (words(&theirs[at]), words(&ours[at]));
+            let theirs = words(&theirs[at]);
+            let ours = words(&ours[at]);
             let missing: Vec<&String> = theirs.difference(&ours).collect();
             let extra: Vec<&String> = ours.difference(&theirs).filter(|flag| !is_intended(flag)).collect();
             if !missing.is_empty() || !extra.is_empty() {

@@ -55,7 +55,8 @@ pub(crate) struct CarryModel {
 
 impl CarryModel {
     pub(crate) fn new(mut options: Options<'_>) -> Result<Self, String> {
-        let (messages, mutation) = (options.limit("messages")?, options.value("mutation")?);
+        let messages = options.limit("messages")?;
+        let mutation = options.value("mutation")?;
         options.finish().map(|()| Self { messages, mutation })
     }
 
@@ -73,7 +74,8 @@ impl Model for CarryModel {
     }
 
     fn add_steps(next: &mut Successors<'_, Self>) {
-        let (model, state) = (next.model, next.state);
+        let model = next.model;
+        let state = next.state;
         if state.at_former < model.messages {
             next.add(Step::ReachFormer, |next| {
                 next.at_former += 1;

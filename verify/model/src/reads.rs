@@ -67,7 +67,8 @@ impl ReadsModel {
             moves: options.number("moves", 0, 0..=1)?,
             acks_changes: options.limit("acks-changes")?,
         };
-        let (reader, in_sync) = (options.number("reader", 1, 0..=2)?, options.number("in-sync", 2, 1..=3)?);
+        let reader = options.number("reader", 1, 0..=2)?;
+        let in_sync = options.number("in-sync", 2, 1..=3)?;
         let mutation = options.value("mutation")?;
         options.finish().map(|()| Self { reader, in_sync, limits, mutation })
     }
@@ -78,7 +79,8 @@ impl ReadsModel {
 
     /// Whether the reader may execute a read now (rules R1, R8 and R9).
     fn may_read(&self, state: &State) -> bool {
-        let (lease, member) = (state.read_lease, state.member(self.reader));
+        let lease = state.read_lease;
+        let member = state.member(self.reader);
         lease.ticks > 0
             && !state.view(self.reader).slots_have_moved
             && (member.version >= lease.version || self.has(Mutation::LeaseIgnoresRing))
@@ -141,7 +143,8 @@ impl Model for ReadsModel {
         self.take_all(state, |step| matches!(step, Lease(_) | Replicate { .. }));
         self.take_step(state, |step| matches!(step, IssueReadLease(_)));
         self.take_step(state, |step| matches!(step, ReceiveReadLease));
-        let (ring, role) = (state.ring(), state.member(state.ring().primary).role);
+        let ring = state.ring();
+        let role = state.member(state.ring().primary).role;
         let must_forward =
             ring.primary == self.reader || ring.slots_have_moved || role.has_frozen_slots || role.acks_alone;
         role.is_active && role.lease_ticks > 0 && (must_forward || self.may_read(state))

@@ -193,7 +193,8 @@ impl Successors<'_, ResumeModel> {
     }
 
     fn change_member(&mut self, id: MemberId) {
-        let (state, member) = (self.state, self.state.members[id]);
+        let state = self.state;
+        let member = self.state.members[id];
         if member.has_sync_order && !member.knows_loss {
             let log = state.members[state.primary].log;
             self.add(Step::Discard(id), |next| {
@@ -215,7 +216,8 @@ impl Successors<'_, ResumeModel> {
 
     /// A member that knows of the loss keeps its data as it is, and only then reports its position (rules S1 and S2).
     fn report(&mut self, id: MemberId) {
-        let (model, member) = (self.model, self.state.members[id]);
+        let model = self.model;
+        let member = self.state.members[id];
         self.add(Step::LearnLoss(id), |next| next.members[id].knows_loss = true);
         if member.knows_loss || model.has(Mutation::ReportBeforeLoss) {
             let counts = !member.is_partial || model.has(Mutation::PartialSyncCounts);
@@ -227,7 +229,8 @@ impl Successors<'_, ResumeModel> {
 
     /// The leader takes the most advanced copy, or starts empty if there is none (rule S3).
     fn resume(&mut self) {
-        let (model, state) = (self.model, self.state);
+        let model = self.model;
+        let state = self.state;
         let report = |id: MemberId| state.members[id].report;
         if state.running().any(|id| report(id).is_none()) && !model.has(Mutation::FirstReportWins) {
             return;

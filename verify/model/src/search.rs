@@ -91,7 +91,8 @@ pub(crate) fn search<M: Model>(model: &M, progress_interval: usize) -> Outcome {
     // fingerprint.
     let mut parents = HashMap::from([(fingerprint(&initial), fingerprint(&initial))]);
     let mut frontier = vec![initial];
-    let (mut transitions, mut depth) = (0, 0);
+    let mut transitions = 0;
+    let mut depth = 0;
     while !frontier.is_empty() {
         for parent in std::mem::take(&mut frontier) {
             let parent_fingerprint = fingerprint(&parent);

@@ -122,7 +122,8 @@ pub(crate) struct SidecarModel {
 
 impl SidecarModel {
     pub(crate) fn new(mut options: Options<'_>) -> Result<Self, String> {
-        let (requests, moves) = (options.limit("requests")?, options.limit("moves")?);
+        let requests = options.limit("requests")?;
+        let moves = options.limit("moves")?;
         let limits = Limits { requests, moves, losses: options.number("losses", 0, 0..=3 - moves)? };
         let mutation = options.value("mutation")?;
         options.finish().map(|()| Self { limits, mutation })
@@ -193,7 +194,8 @@ impl Model for SidecarModel {
     }
 
     fn add_steps(next: &mut Successors<'_, Self>) {
-        let (model, state) = (next.model, next.state);
+        let model = next.model;
+        let state = next.state;
         let Sidecar { current, former, is_closed, .. } = state.sidecar;
         let Limits { requests, moves, losses } = state.remaining;
         if requests > 0 && !is_closed && (former.is_none() || model.has(Mutation::OvertakesReturned)) {
@@ -263,7 +265,8 @@ impl State {
     fn execute(&mut self, session: u8) -> bool {
         let Some(id) = self.sessions[session].input.pop_first() else { return false };
         let selects_before = (0..id).filter(|earlier| self.kind(*earlier) == Kind::Select).count();
-        let (kind, session) = (self.kind(id), &mut self.sessions[session]);
+        let kind = self.kind(id);
+        let session = &mut self.sessions[session];
         if kind == Kind::Write && self.executed_writes.contains(id) {
             self.violation = Some(Violation::WriteRanTwice);
         } else if usize::from(session.state) != selects_before {

@@ -327,7 +327,8 @@ impl Checks {
         let mut serving: BTreeMap<ShardId, &Process> = BTreeMap::new();
         for machine in machines.all() {
             let (Some(process), Some(shard)) = (&machine.process, machine.shard) else { continue };
-            let (gate, now) = (process.gate(), process.now(now_ms));
+            let gate = process.gate();
+            let now = process.now(now_ms);
             let may = |access| gate.may_execute(access, now) == Admission::Yes;
             self.check_min_in_sync(machine, process, may(Access::Write), now_ms);
             if !may(Access::Write) && !may(Access::Read) {
@@ -449,7 +450,8 @@ mod tests {
         let mut world = World::new(&Options::of_seed(1)).unwrap();
         assert!(world.form().unwrap());
         let ring = world.checks.newest().unwrap();
-        let (removed, by) = (ShardId(99), ring.shards[&ShardId(0)].primary);
+        let removed = ShardId(99);
+        let by = ring.shards[&ShardId(0)].primary;
         let executed =
             Execution { bytes: Vec::new(), by, shard: removed, epoch: ShardEpoch(2), after: Seq(7), wrote: true };
         let no_machines = Machines { present: &BTreeMap::new(), orphans: &[] };

@@ -127,7 +127,8 @@ impl MountedDisk {
         let (number, duration) = self.disk.begin(file, bytes, replaces);
         let (done, synced) = oneshot::channel();
         // The kernel completes a write even if the caller is cancelled.
-        let (disk, delay) = (self.disk.clone(), self.timers.sleep(duration));
+        let disk = self.disk.clone();
+        let delay = self.timers.sleep(duration);
         tokio::spawn(async move {
             delay.await;
             disk.finish_through(number);

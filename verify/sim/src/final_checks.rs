@@ -36,7 +36,8 @@ impl World {
             }
             let primary = self.machines.get(&shard.primary.member).and_then(|machine| machine.process.as_ref());
             let serves = primary.is_some_and(|process| {
-                let (gate, now) = (process.gate(), process.now(self.now_ms));
+                let gate = process.gate();
+                let now = process.now(self.now_ms);
                 process.holder == shard.primary
                     && gate.may_store(ringmaster_replica::Access::Write, now) == ringmaster_replica::Admission::Yes
             });
@@ -134,7 +135,8 @@ impl World {
                 let Some(copy) = self.machines.get(member).and_then(|machine| machine.process.as_ref()) else {
                     return Some(format!("in-sync copy {member} of shard {id} is not there"));
                 };
-                let (ours, theirs) = (primary.engine().log().end(), copy.engine().log().end());
+                let ours = primary.engine().log().end();
+                let theirs = copy.engine().log().end();
                 if ours != theirs {
                     return Some(format!("copy {member} of shard {id} ends at {theirs}, its primary at {ours}"));
                 }
@@ -166,7 +168,8 @@ mod tests {
         assert!(world.form().unwrap());
         assert_eq!(world.find_stale_slot_data(), None);
         let ring = world.checks.newest().cloned().unwrap();
-        let (shard, other) = (ring.shards.values().next().unwrap(), ring.shards.values().next_back().unwrap());
+        let shard = ring.shards.values().next().unwrap();
+        let other = ring.shards.values().next_back().unwrap();
         let is_in_other_shard =
             |key: &String| other.slots.iter().any(|slots| slots.contains(Slot::of_key(key.as_bytes())));
         let key = (0..).map(|number| format!("left{number}")).find(is_in_other_shard).unwrap();

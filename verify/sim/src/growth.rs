@@ -64,7 +64,8 @@ fn compare(small: &Measurement, large: &Measurement) -> Option<Violation> {
         let per_shard = |measured: &Measurement| count(measured.traffic) as f64 / f64::from(measured.shards);
         per_shard(large) / per_shard(small)
     };
-    let (messages, bytes) = (growth(|traffic| traffic.messages), growth(|traffic| traffic.bytes));
+    let messages = growth(|traffic| traffic.messages);
+    let bytes = growth(|traffic| traffic.bytes);
     // Every member needs the whole ring once, and the ring lists every member.
     let bytes_max = GROWTH_MAX * if large.phase == Phase::Formation { f64::from(RATIO) } else { 1.0 };
     (messages > GROWTH_MAX || bytes > bytes_max).then(|| Violation {

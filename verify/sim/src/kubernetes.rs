@@ -136,7 +136,8 @@ impl Kubernetes {
     /// Creates a member's StatefulSet, unless there is one.
     pub(crate) fn create(&mut self, new: &NewMember, now: Timestamp) {
         let Some(spec) = self.spec() else { return };
-        let (mut set, image) = (StatefulSet::created(String::new(), spec, new, now), new.spec(spec).image.clone());
+        let mut set = StatefulSet::created(String::new(), spec, new, now);
+        let image = new.spec(spec).image.clone();
         self.images.entry(new.member).or_insert(image);
         set.uid = self.new_uid();
         let NewMember { member, shard, generation, own_node_required, zone, .. } = new.clone();
@@ -359,7 +360,8 @@ impl World {
         if !has_set {
             pod.delete(now);
         }
-        let (is_deleting, is_scheduled) = (pod.is_deleting(), pod.node.is_some());
+        let is_deleting = pod.is_deleting();
+        let is_scheduled = pod.node.is_some();
         let machine = self.machines.get(&member);
         if !is_deleting {
             return match (is_scheduled, machine) {

@@ -251,9 +251,12 @@ async fn run_member(
         runs_maintenance,
     } = settings;
     let wakeup = Arc::new(Notify::new());
-    let (on_publish, on_hold_end) = (Arc::clone(&wakeup), Arc::clone(&wakeup));
+    let on_publish = Arc::clone(&wakeup);
+    let on_hold_end = Arc::clone(&wakeup);
     // Weak references, so that a reference cycle does not keep a dead process and its data in memory.
-    let (fatal_node, hold_node, hold_env) = (Arc::downgrade(&node), Arc::downgrade(&node), env.clone());
+    let fatal_node = Arc::downgrade(&node);
+    let hold_node = Arc::downgrade(&node);
+    let hold_env = env.clone();
     let replica = shard.map(|shard| {
         MemberCore::new(MemberCoreConfig { me: member, boot, shard, drift_ppm, held: HeldLog::default() })
     });
@@ -283,7 +286,8 @@ async fn run_member(
         hold_writes: Box::new(move |duration| {
             let Some(live_node) = hold_node.upgrade() else { return };
             live_node.clients.hold_writes(duration);
-            let (timer_env, wakeup) = (hold_env.clone(), Arc::clone(&on_hold_end));
+            let timer_env = hold_env.clone();
+            let wakeup = Arc::clone(&on_hold_end);
             hold_env.spawn(async move {
                 timer_env.sleep(duration).await;
                 wakeup.notify_waiters();
@@ -307,7 +311,8 @@ async fn run_member(
     *node.control.lock() = Some(Arc::clone(&control));
     if let (Some(shard), Some(volume)) = (shard, volume) {
         let origin = Origin { cluster: CLUSTER, generation, shard, member, boot };
-        let (storage, node) = (volume.run(Arc::clone(control.driver()), origin, time), Arc::clone(&node));
+        let storage = volume.run(Arc::clone(control.driver()), origin, time);
+        let node = Arc::clone(&node);
         tokio::spawn(async move {
             if let Err(error) = storage.await {
                 *node.failure.lock() = Some(error.to_string());

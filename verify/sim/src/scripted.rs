@@ -144,7 +144,8 @@ impl ScriptedScenario {
 
     /// Generates one round of faults, each with its offset in ms, and the time until the next round.
     fn random_round(self, random: &mut StdRng, shard: u16) -> (Vec<(u64, Fault)>, u64) {
-        let (primary, replica) = (Target::Primary { shard }, Target::Replica { shard });
+        let primary = Target::Primary { shard };
+        let replica = Target::Replica { shard };
         let cut_off = |for_ms, from_clients_too| Fault::Isolate { target: primary, for_ms, from_clients_too };
         match self {
             Self::PrimariesCutOff | Self::ClocksApart => {
@@ -156,7 +157,8 @@ impl ScriptedScenario {
                 (vec![(0, stop)], random.gen_range(900..1_600))
             }
             Self::PrimariesLeftBehind => {
-                let (for_ms, is_cut_off) = (random.gen_range(400..1_500), random.gen_bool(0.7));
+                let for_ms = random.gen_range(400..1_500);
+                let is_cut_off = random.gen_bool(0.7);
                 (vec![(0, Fault::Orphan { target: primary, for_ms, is_cut_off })], random.gen_range(1_200..2_000))
             }
             Self::Handovers => {
@@ -177,7 +179,8 @@ impl ScriptedScenario {
                 (vec![(0, kill)], random.gen_range(200..900))
             }
             Self::SlowReplicas => {
-                let (ms, for_ms) = (random.gen_range(5..150), random.gen_range(300..900));
+                let ms = random.gen_range(5..150);
+                let for_ms = random.gen_range(300..900);
                 let delay = Fault::Delay { from: primary, to: replica, ms, for_ms };
                 let then = match random.gen_range(0..4) {
                     0 => Fault::DeletePod { target: replica },
@@ -188,8 +191,8 @@ impl ScriptedScenario {
                 (vec![(0, delay), (random.gen_range(1..300), then)], random.gen_range(300..1_200))
             }
             Self::LastCopiesDie => {
-                let (target, for_ms) =
-                    (if random.gen_bool(0.5) { primary } else { replica }, random.gen_range(1_300..1_800));
+                let target = if random.gen_bool(0.5) { primary } else { replica };
+                let for_ms = random.gen_range(1_300..1_800);
                 let kill = Fault::Kill { target: primary, back_after_ms: random.gen_range(1..60), loses_disk: false };
                 (vec![(0, Fault::Stop { target, for_ms }), (for_ms - 20 + random.gen_range(0..40), kill)], 4_000)
             }

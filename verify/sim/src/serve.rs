@@ -204,7 +204,9 @@ impl Server {
     }
 
     fn flush_everywhere(&self, db: u8, tag: &[u8]) -> State {
-        let (control, wakeup, tag) = (Arc::clone(&self.control), Arc::clone(&self.wakeup), tag_of(tag));
+        let control = Arc::clone(&self.control);
+        let wakeup = Arc::clone(&self.wakeup);
+        let tag = tag_of(tag);
         let outcome = Arc::new(OnceLock::new());
         let awaited = Arc::clone(&outcome);
         self.env.spawn(async move {
@@ -276,7 +278,8 @@ impl Server {
                     self.control.driver().await_commit(after);
                 }
                 let bytes = reply.as_bytes().to_vec();
-                let (by, epoch) = (self.holder, ticket.epoch);
+                let by = self.holder;
+                let epoch = ticket.epoch;
                 let execution = Execution { bytes, by, shard, epoch, after, wrote };
                 Some(State::Held { ticket: ticket.wrote(wrote), execution })
             }

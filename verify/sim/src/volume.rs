@@ -160,7 +160,8 @@ struct StoreWriter {
 impl StoreWriter {
     async fn step(&mut self, store: &mut Store, duty: DiskDuty) -> Result<(), StoreError> {
         let driver = Arc::clone(&self.driver);
-        let (env, log) = (driver.env(), driver.engine().log());
+        let env = driver.env();
+        let log = driver.engine().log();
         if !duty.may_change {
             return Ok(());
         }
@@ -232,7 +233,8 @@ impl StoreWriter {
     /// record yet.
     fn end_at(&self, position: Position) -> Option<SnapshotEnd> {
         let (_, held) = self.driver.inspect(MemberCore::whole)??;
-        let (keys, wall_ms) = (self.driver.engine().lanes.key_count(), self.driver.env().wall_ms());
+        let keys = self.driver.engine().lanes.key_count();
+        let wall_ms = self.driver.env().wall_ms();
         let is_known = held.history.epoch_at(position.seq) == Some(position.epoch);
         is_known.then_some(SnapshotEnd { position, history: held.history, keys, wall_ms })
     }

@@ -522,7 +522,9 @@ impl World {
         }
         let status = self.kubernetes.cluster.status.as_ref();
         for condition in status.map_or(&[][..], |status| &status.conditions) {
-            let (kind, reason, message) = (&condition.type_, &condition.reason, &condition.message);
+            let kind = &condition.type_;
+            let reason = &condition.reason;
+            let message = &condition.message;
             self.trace.log(format_args!("{kind} {}: {reason}: {message}", condition.status));
         }
         for (member, machine) in &self.machines {

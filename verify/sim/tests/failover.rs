@@ -16,7 +16,8 @@ fn a_killed_primary_or_leader_delays_clients_for_little_more_than_a_lease() {
         let mut waits: Vec<u64> = (0..15).map(wait).collect();
         waits.sort_unstable();
         // Some of these rings were formed by an older version, and have longer leases.
-        let (median, worst) = (waits.get(7).copied(), waits.last().copied());
+        let median = waits.get(7).copied();
+        let worst = waits.last().copied();
         assert!(median <= Some(360) && worst <= Some(600), "{target:?}: {waits:?}");
     }
 }

@@ -126,10 +126,8 @@ fn check(rule: Rule) {
 
 #[test]
 fn every_rule_is_needed() {
-    let (rules, next) = (
-        [&Rule::OF_SHARDS[..], &Rule::OF_MOVES, &Rule::OF_DISKS, &Rule::OF_GRANTS, &Rule::OF_READS].concat(),
-        AtomicUsize::new(0),
-    );
+    let rules = [&Rule::OF_SHARDS[..], &Rule::OF_MOVES, &Rule::OF_DISKS, &Rule::OF_GRANTS, &Rule::OF_READS].concat();
+    let next = AtomicUsize::new(0);
     let work = || {
         while let Some(rule) = rules.get(next.fetch_add(1, Ordering::Relaxed)) {
             check(*rule);

@@ -66,7 +66,10 @@ fn a_restart_of_all_pods_does_not_wait_for_the_long_lease() {
 
 #[test]
 fn tags_refills_and_buckets_stay_correct_while_slots_migrate_under_faults() {
-    let (mut moved, mut flushed, mut stored, mut void) = (0, 0, 0, 0);
+    let mut moved = 0;
+    let mut flushed = 0;
+    let mut stored = 0;
+    let mut void = 0;
     for seed in 0..12 {
         let report = run(&Options { moves: true, ..Options::of_seed(seed) }).expect("a runtime");
         assert!(report.violations.is_empty(), "--moves --seed {seed}: {:#?}", report.violations);
@@ -138,7 +141,9 @@ fn seeds_that_once_failed_pass() {
 
 #[test]
 fn clients_do_not_notice_planned_maintenance() {
-    let (mut writes, mut primaries_changed, mut spares) = (0, 0, 0);
+    let mut writes = 0;
+    let mut primaries_changed = 0;
+    let mut spares = 0;
     for seed in 1_000..1_030 {
         let options = Options { profile: Some(FaultProfile::Planned), ..Options::of_seed(seed) };
         let report = run(&options).expect("a runtime");

@@ -141,7 +141,8 @@ fn scratch(directory: &TempDir) -> PathBuf {
 }
 
 fn command(program: &Path, directory: &TempDir) -> Command {
-    let (mut command, scratch) = (Command::new(program), scratch(directory));
+    let mut command = Command::new(program);
+    let scratch = scratch(directory);
     command.arg("playground").env("TMPDIR", &scratch).env("XDG_RUNTIME_DIR", &scratch).stdin(Stdio::null());
     command
 }

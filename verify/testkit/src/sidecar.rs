@@ -27,7 +27,8 @@ impl Sidecar {
         let address = Box::new(move || service().map(|port| format!("127.0.0.1:{port}")));
         let tls = tls.map(|config| watch::channel(config).1);
         let target = Target { address, is_service: true, tls, is_plain: false };
-        let (counters, (_stop, stopped)) = (Arc::<Counters>::default(), oneshot::channel());
+        let counters = Arc::<Counters>::default();
+        let (_stop, stopped) = oneshot::channel();
         runtime.spawn(ringmaster_sidecar::serve(vec![listener], target, Arc::clone(&counters)));
         std::thread::spawn(move || runtime.block_on(stopped));
         Self { port, counters, _stop }

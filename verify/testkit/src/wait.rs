@@ -23,7 +23,8 @@ impl Wait {
     /// `what` and the last error.
     #[track_caller]
     pub fn until<A: Attempt>(self, what: impl Display, mut attempt: impl FnMut() -> A) -> A::Value {
-        let (began, timeout) = (Instant::now(), self.timeout);
+        let began = Instant::now();
+        let timeout = self.timeout;
         loop {
             match attempt().into_result() {
                 Ok(value) => return value,

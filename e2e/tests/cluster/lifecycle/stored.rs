@@ -65,7 +65,8 @@ impl StoredData {
     async fn restart_with_this_version(&self, fixture: &Fixture) -> Result<()> {
         let cache = &self.cache;
         cache.wait_settled(SETTLE_TIMEOUT).await?;
-        let (pods, pvcs) = (cache.pods().await?, pvcs_of(cache).await?);
+        let pods = cache.pods().await?;
+        let pvcs = pvcs_of(cache).await?;
         for pod in pods.values() {
             fixture.kubernetes.signal(&fixture.settings, pod, "STOP").await?;
         }

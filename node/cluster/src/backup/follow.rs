@@ -13,7 +13,8 @@ use crate::control::Driver;
 /// Applies a batch of changes that the bridge copied from the source, and blocks until every in-sync copy holds it.
 /// Applying a batch twice is harmless, even after the primary has changed.
 pub fn follow(driver: &Driver<RealEnv>, fence: PieceFence, piece: &[u8]) -> Result<(), PieceError> {
-    let (engine, piece) = (driver.engine(), FollowPiece::decode(piece).map_err(BadPiece::from)?);
+    let engine = driver.engine();
+    let piece = FollowPiece::decode(piece).map_err(BadPiece::from)?;
     // While a cut-over pauses client requests, it relies on the data that is already here, so a new full copy must not
     // erase that data.
     let is_holding = || driver.ring().is_none_or(|ring| ring.settings.stage() == Some(&FollowStage::Holding));

@@ -173,7 +173,8 @@ mod tests {
 
     #[test]
     fn pieces_that_overtake_each_other_are_written_in_order() {
-        let (state, written) = (&RestoreState::default(), &Mutex::new(Vec::new()));
+        let state = &RestoreState::default();
+        let written = &Mutex::new(Vec::new());
         let window = PIECES_IN_FLIGHT_MAX as u64;
         assert!(is_written(state, id(0, 0), PATIENT));
         for round in 0..100 {
@@ -195,7 +196,8 @@ mod tests {
         let state = RestoreState::default();
         assert!(!is_written(&state, id(1, 1), PATIENT));
         assert!(is_written(&state, id(1, 0), PATIENT) && is_written(&state, id(1, 1), PATIENT));
-        let (too_early, other_epoch) = (2 + PIECES_IN_FLIGHT_MAX as u64, PieceId { epoch: ShardEpoch(2), ..id(1, 2) });
+        let too_early = 2 + PIECES_IN_FLIGHT_MAX as u64;
+        let other_epoch = PieceId { epoch: ShardEpoch(2), ..id(1, 2) };
         for refused in [id(1, 0), id(1, 1), id(1, too_early), id(0, 0), id(0, 2), id(2, 2), other_epoch] {
             assert!(!is_written(&state, refused, PATIENT), "{refused:?}");
         }

@@ -51,7 +51,8 @@ pub struct Snapshot {
 
 impl Snapshot {
     pub fn begin(driver: Arc<Driver<RealEnv>>, spec: SnapshotSpec) -> Result<Self, SnapshotFailure> {
-        let (gate, holder @ Holder { member, boot }) = (driver.gate(), driver.holder());
+        let gate = driver.gate();
+        let holder @ Holder { member, boot } = driver.holder();
         // The `lineage` counter changes whenever the data is discarded. Read it first, so that a discard after the
         // checks below is noticed.
         let lineage = gate.ticket(Access::ReplicaRead).lineage;
@@ -69,7 +70,8 @@ impl Snapshot {
     pub fn write(&self, to: impl Write) -> Result<(), SnapshotFailure> {
         let engine = self.driver.engine();
         let mut writer = SnapshotWriter::new(to, &self.origin)?;
-        let (mut scan, mut slept_at) = (SnapshotScan::begin_backup(engine), Instant::now());
+        let mut scan = SnapshotScan::begin_backup(engine);
+        let mut slept_at = Instant::now();
         let position = loop {
             let step = scan.step(engine, CHUNK_BYTES, &mut writer);
             self.check()?;
@@ -85,7 +87,8 @@ impl Snapshot {
             }
             slept_at = Instant::now();
         };
-        let (keys, wall_ms) = (engine.lanes.key_count(), self.driver.env().wall_ms());
+        let keys = engine.lanes.key_count();
+        let wall_ms = self.driver.env().wall_ms();
         self.await_commit(position)?;
         // This takes the replica core's lock, so the check below sees any decision to discard the data that was made
         // before the scan ended.
@@ -98,7 +101,8 @@ impl Snapshot {
     /// Waits until `position` is committed. A replica may receive a slot migration's records before the ring version
     /// that they refer to, so this also waits for that version.
     fn await_commit(&self, position: Position) -> Result<(), SnapshotFailure> {
-        let (gate, began) = (self.driver.gate(), Instant::now());
+        let gate = self.driver.gate();
+        let began = Instant::now();
         while gate.committed().max(gate.replica_mark()) < position.seq || !self.driver.engine().slots().is_current() {
             self.check()?;
             if began.elapsed() > COMMIT_TIMEOUT {

@@ -274,7 +274,8 @@ impl<E: Env> Consensus<E> {
     /// How long this voter can do without [`Self::poll_elections`].
     #[must_use]
     pub fn sleep_max(&self) -> Duration {
-        let (now, state) = (self.env.now(), self.raft.metrics().borrow().state);
+        let now = self.env.now();
+        let state = self.raft.metrics().borrow().state;
         match state {
             ServerState::Follower => self.elections.until_timeout(now),
             ServerState::Leader => self.majority_answered_at().plus(self.elections.stand_in_after()).since(now),

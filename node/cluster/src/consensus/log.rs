@@ -422,7 +422,8 @@ mod tests {
         let directory = std::env::temp_dir().join(format!("ringmaster-log-{}", std::process::id()));
         let open = async |voter| {
             let disk = Arc::new(RealDisk::open(&directory).unwrap());
-            let (cluster, generation) = (ClusterUuid(1), Generation(1));
+            let cluster = ClusterUuid(1);
+            let generation = Generation(1);
             RaftStore::open(disk, StoreIdentity { cluster, generation, voter: VoterId(voter) }).await.unwrap()
         };
         let log_id = |index| LogId::new(CommittedLeaderId::new(1, 1), index);
@@ -447,7 +448,8 @@ mod tests {
         let directory = std::env::temp_dir().join(format!("ringmaster-snapshots-{}", std::process::id()));
         let open = async |voter| {
             let disk = Arc::new(RealDisk::open(&directory).unwrap());
-            let (cluster, generation) = (ClusterUuid(1), Generation(1));
+            let cluster = ClusterUuid(1);
+            let generation = Generation(1);
             RaftStore::open(disk, StoreIdentity { cluster, generation, voter: VoterId(voter) }).await.unwrap()
         };
         let log_id = |index| LogId::new(CommittedLeaderId::new(1, 1), index);

@@ -192,7 +192,8 @@ impl<E: Env> Consensus<E> {
             last_replies: Arc::clone(&last_replies),
             overrides: AddressOverrides::default(),
         };
-        let (own_store, own_network) = (store.clone(), network.clone());
+        let own_store = store.clone();
+        let own_network = network.clone();
         let ticks = watch::Sender::new(true);
         let raft = TICKS.scope(Some(ticks.subscribe()), start(voter, config, network, store, state)).await?;
         raft.runtime_config().elect(false);
@@ -584,7 +585,8 @@ impl<E: Env> Consensus<E> {
     /// The latest time since which a majority of every configuration has answered. Zero if none has.
     pub(super) fn majority_answered_at(&self) -> Mono {
         let stored = Arc::clone(&self.raft.metrics().borrow().membership_config);
-        let (replies, now) = (self.last_replies.lock(), self.env.now());
+        let replies = self.last_replies.lock();
+        let now = self.env.now();
         let of_majority = |voters: &BTreeSet<u64>| {
             let reply = |id: &u64| if *id == self.voter.0 { Some(now) } else { replies.get(&VoterId(*id)).copied() };
             let mut times: Vec<Mono> = voters.iter().filter_map(reply).collect();

@@ -54,7 +54,8 @@ impl Broadcast {
 
     /// Returns the newest ring and its message for a member that has `base`, or `None` if no tries are left.
     fn next_try(&mut self, to: &Address, base: Option<&Ring>, leader: MemberId) -> Option<(Arc<Ring>, Vec<u8>)> {
-        let (tries_left, ring) = (self.recipients.get_mut(to)?, Arc::clone(self.recent.front()?));
+        let tries_left = self.recipients.get_mut(to)?;
+        let ring = Arc::clone(self.recent.front()?);
         *tries_left = tries_left.checked_sub(1)?;
         let bytes =
             self.encode(&ring, base, leader).inspect_err(|error| tracing::error!(%error, "cannot send the ring"));

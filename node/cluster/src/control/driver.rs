@@ -192,11 +192,13 @@ impl<E: Env> Driver<E> {
         } = parts;
         let appended = Arc::new(Notify::new());
         let log_grew = Arc::new(AtomicBool::new(false));
-        let (notify, grew) = (Arc::clone(&appended), Arc::clone(&log_grew));
+        let notify = Arc::clone(&appended);
+        let grew = Arc::clone(&log_grew);
         let appended_unbatched = Arc::new(Notify::new());
         let unbatched = Arc::clone(&appended_unbatched);
         let has_batch = Arc::new(AtomicBool::new(false));
-        let (acks, batched) = (Arc::clone(&gate), Arc::clone(&has_batch));
+        let acks = Arc::clone(&gate);
+        let batched = Arc::clone(&has_batch);
         engine.log().on_append(Box::new(move |is_kept| {
             grew.store(true, Ordering::Release);
             // If no replica reads the log and no reply waits for a replica, there is no task to wake. If that has just
@@ -272,13 +274,15 @@ impl<E: Env> Driver<E> {
         let mut replica = self.replica.lock();
         let Some(core) = replica.as_mut() else { return false };
         let mut outputs = Vec::new();
-        let (input, now) = (input(), self.env.now());
+        let input = input();
+        let now = self.env.now();
         let is_routine = is_routine(&input);
         core.handle(input, now, &mut outputs);
         if !is_routine || !outputs.iter().all(ticks::is_routine_output) {
             self.activity.record(now);
         }
-        let (mut follow_up, epoch) = (FollowUp::default(), core.gate_state().epoch);
+        let mut follow_up = FollowUp::default();
+        let epoch = core.gate_state().epoch;
         for output in outputs {
             self.perform(output, epoch, &mut follow_up);
         }
@@ -296,7 +300,8 @@ impl<E: Env> Driver<E> {
     fn perform(&self, output: Output, epoch: ShardEpoch, follow_up: &mut FollowUp) {
         match output {
             Output::Publish(state) => {
-                let (before, acked_at_primary) = (self.gate.committed(), self.gate.acks_at_primary());
+                let before = self.gate.committed();
+                let acked_at_primary = self.gate.acks_at_primary();
                 follow_up.wake |= self.gate.publish(&state);
                 if self.gate.committed() != before {
                     self.committed_moved.notify_waiters();
@@ -650,7 +655,8 @@ mod tests {
     async fn a_retired_primary_waits_for_a_running_command_without_blocking_the_core() {
         let engine = Arc::new(Engine::new(EngineConfig::default()));
         let driver = primary(&engine);
-        let ((runs, running), (end, ended)) = (channel(), channel::<()>());
+        let (runs, running) = channel();
+        let (end, ended) = channel::<()>();
         let executing = Arc::clone(&engine);
         let command = std::thread::spawn(move || {
             // The engine calls `permit` while it holds the lane.

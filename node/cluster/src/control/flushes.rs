@@ -106,7 +106,9 @@ impl<E: Env> Control<E> {
     /// Flushes slots of this shard on behalf of another shard's member. Returns whether the flush was executed and
     /// committed.
     pub(super) async fn flush_for(&self, from: Holder, request: FlushSlots) -> bool {
-        let (epoch, driver, (sender, receiver)) = (request.epoch, Arc::clone(&self.driver), oneshot::channel());
+        let epoch = request.epoch;
+        let driver = Arc::clone(&self.driver);
+        let (sender, receiver) = oneshot::channel();
         self.env.spawn_blocking(move || {
             // The requester may have disconnected.
             let _ = sender.send(driver.flush_slots(from, &request));

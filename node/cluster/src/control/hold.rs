@@ -16,7 +16,8 @@ impl<E: Env> Control<E> {
         else {
             return;
         };
-        let (control, if_version) = (Arc::clone(self), ring.settings_version);
+        let control = Arc::clone(self);
+        let if_version = ring.settings_version;
         let timeout = Duration::from_millis(following.wanted.hold_ms.into());
         let resume = Command::Configure { if_version, settings: ring.settings.with_stage(FollowStage::Forwarding) };
         self.env.spawn(async move {

@@ -109,7 +109,8 @@ impl<E: Env> Control<E> {
     }
 
     fn lead(self: &Arc<Self>, input: LeadInput) {
-        let (mut outputs, now) = (Vec::new(), self.env.now());
+        let mut outputs = Vec::new();
+        let now = self.env.now();
         let may_end_rest = matches!(input, LeadInput::Ring(_) | LeadInput::Suspected(_));
         self.leader.core.lock().handle(input, now, &mut outputs);
         if may_end_rest && self.lead_sleep_max().is_zero() {

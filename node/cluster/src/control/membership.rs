@@ -36,7 +36,8 @@ impl<E: Env> Control<E> {
     /// Finds the ring, announces this process until the ring lists it, and then keeps pulling newer rings.
     pub(super) async fn run_membership(self: Arc<Self>) {
         // Members start at different offsets, so that they do not all ask the same voter at once.
-        let (mut turn, mut skipped) = (self.identity.member.0 as usize, 0);
+        let mut turn = self.identity.member.0 as usize;
+        let mut skipped = 0;
         let mut search = Search::default();
         // The last time that a peer answered and a leader was known.
         let mut connected_at = self.env.now();

@@ -221,7 +221,8 @@ impl<E: Env> Driver<E> {
     /// Whether more data may be imported now. Imports wait while client writes are throttled, while this shard's
     /// replicas lag, and while memory is short.
     pub(crate) fn has_room_for_import(&self) -> bool {
-        let (engine, limit) = (self.engine(), self.engine().limits.maxmemory_bytes());
+        let engine = self.engine();
+        let limit = self.engine().limits.maxmemory_bytes();
         let margin = limit / OVERSHOOT_DIVISOR;
         // Imported data counts against the limit for clients too. Without eviction, leave a margin so that their writes
         // are not rejected.
@@ -285,7 +286,9 @@ impl<E: Env> Driver<E> {
 
     /// The progress of each of this member's imports.
     pub fn import_progress(&self) -> Vec<ImportProgress> {
-        let (imports, progress, now) = (self.moves().imports.borrow(), self.moves().progress.lock(), self.env().now());
+        let imports = self.moves().imports.borrow();
+        let progress = self.moves().progress.lock();
+        let now = self.env().now();
         let of = |(stream, sync): (&StreamId, &SyncMeter)| {
             let ImportRequest { slots, from, .. } = *imports.get(stream)?;
             Some(ImportProgress { slots, from, progress: sync.progress(now) })
@@ -469,7 +472,8 @@ mod tests {
     #[tokio::test]
     async fn a_shard_of_one_copy_keeps_its_log_for_a_target_whose_stream_broke() {
         let mut source = Primary::of(SOURCE);
-        let (driver, of) = (Arc::clone(&source.driver), (OTHER, StreamId(1)));
+        let driver = Arc::clone(&source.driver);
+        let of = (OTHER, StreamId(1));
         driver.register_move(of, moving(), ReplicaStream::open().0);
         // Write to a slot that the source shard owns. Any other slot would be emptied, which adds a record.
         write(driver.engine(), "b");

@@ -32,7 +32,8 @@ impl<E: Env> Control<E> {
                 RingRequest::Propose(_) => Some(Arc::default()),
             };
             let Some(in_flight) = admitted else { continue };
-            let (control, throttle) = (Arc::clone(&self), Arc::clone(&throttle));
+            let control = Arc::clone(&self);
+            let throttle = Arc::clone(&throttle);
             self.env.spawn(async move {
                 let _in_flight = in_flight;
                 match request {

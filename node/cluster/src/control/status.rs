@@ -9,9 +9,11 @@ use super::Control;
 
 impl<E: Env> Control<E> {
     pub fn status(&self, clients: &dyn ClientStats) -> MemberStatus {
-        let (driver, ring) = (self.driver(), self.view().ring());
+        let driver = self.driver();
+        let ring = self.view().ring();
         driver.report_log_end();
-        let (identity, slots) = (self.identity(), driver.engine().slots());
+        let identity = self.identity();
+        let slots = driver.engine().slots();
         let shard = self.config().shard;
         let of_shard =
             driver.inspect(|replica| (replica.role(), replica.position(), replica.lag_records(), replica.replicas()));

@@ -97,8 +97,9 @@ impl<E: Env> Control<E> {
         else {
             return false;
         };
-        let (driver, now, (sender, receiver)) =
-            (Arc::clone(&self.driver), UnixMs(self.env.wall_ms()), oneshot::channel());
+        let driver = Arc::clone(&self.driver);
+        let now = UnixMs(self.env.wall_ms());
+        let (sender, receiver) = oneshot::channel();
         self.env.spawn_blocking(move || {
             let ctx = Ctx { now, db, touches: false, permit: &|_| driver.serves_in(epoch), fetches: None };
             let executed = driver.engine().flush_tag(&slots, tag, &ctx);

@@ -108,7 +108,8 @@ mod tests {
 
     #[test]
     fn a_delta_restores_whatever_was_added_changed_or_removed() {
-        let (mut touched, version) = (ring_of_one().apply(&Command::Leave(ME)).unwrap(), Version(7));
+        let mut touched = ring_of_one().apply(&Command::Leave(ME)).unwrap();
+        let version = Version(7);
         (touched.config.version, touched.stable_addresses.version, touched.settings.copies) = (version, version, 3);
         Arc::make_mut(&mut touched.users).version = version;
         Arc::make_mut(&mut touched.buckets).version = version;
@@ -124,7 +125,8 @@ mod tests {
         struct Released {
             places: StableAddresses,
         }
-        let (base, mut next) = (ring_of_one(), ring_of_one());
+        let base = ring_of_one();
+        let mut next = ring_of_one();
         next.stable_addresses.version = Version(7);
         assert_eq!(wire::decode::<Released>(&encoded(&base, &next)).unwrap().places, next.stable_addresses);
     }

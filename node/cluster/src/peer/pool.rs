@@ -133,7 +133,8 @@ type PendingAnswers<A> = Option<BTreeMap<u64, oneshot::Sender<A>>>;
 impl<E: Env, Q: Serialize + 'static, A: DeserializeOwned + Send + 'static> Pool<E, Q, A> {
     #[must_use]
     pub fn new(env: E, identity: Identity, purpose: Purpose) -> Self {
-        let (connections, next_id) = (Arc::default(), Arc::default());
+        let connections = Arc::default();
+        let next_id = Arc::default();
         Self { env, identity, purpose, connections, next_id, request_type: PhantomData }
     }
 
@@ -226,7 +227,9 @@ impl<E: Env, Q: Serialize + 'static, A: DeserializeOwned + Send + 'static> Pool<
         let (queue, mut queued) = mpsc::channel::<(u64, Vec<u8>)>(QUEUE_MAX);
         let waiting: Arc<Mutex<PendingAnswers<A>>> = Arc::new(Mutex::new(Some(BTreeMap::new())));
         let silence = Arc::new(Mutex::new(Silence { received_at: self.env.now(), began: None }));
-        let (callers, activity, env) = (Arc::clone(&waiting), Arc::clone(&silence), self.env.clone());
+        let callers = Arc::clone(&waiting);
+        let activity = Arc::clone(&silence);
+        let env = self.env.clone();
         // One task, so that both halves of the connection end together.
         self.env.spawn(async move {
             let write = async {

@@ -39,7 +39,8 @@ where
     });
     while let Ok((id, wire::Encoded(bytes))) = read_frame::<(u64, _)>(&mut reading).await {
         let Ok(request) = wire::decode::<Q>(&bytes) else { return };
-        let (handler, answers) = (Arc::clone(&handler), answers.clone());
+        let handler = Arc::clone(&handler);
+        let answers = answers.clone();
         env.spawn(async move {
             let answer = handler.handle(from, request).await;
             if let Ok(bytes) = wire::encode(&answer) {

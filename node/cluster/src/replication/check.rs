@@ -123,7 +123,8 @@ impl<E: Env> Checker<E> {
     /// Computes the next digests for the replica to compare, and returns their log position with them. The caller must
     /// send them.
     pub(super) fn probe(&mut self) -> Option<(Seq, Vec<u8>)> {
-        let (driver, now) = (&self.driver, self.driver.env().now());
+        let driver = &self.driver;
+        let now = self.driver.env().now();
         let pass = self.pass.get_or_insert_with(|| {
             let first_seq = driver.engine().log().end().seq;
             Pass { cursor: CheckCursor::start(first_seq.0), started_at: now, first_seq }
@@ -143,7 +144,8 @@ impl<E: Env> Checker<E> {
     }
 
     pub(super) fn receive(&mut self, comparison: Comparison, replica_took: Duration) {
-        let (now, is_requested) = (self.driver.env().now(), self.is_requested());
+        let now = self.driver.env().now();
+        let is_requested = self.is_requested();
         // If there is no pass, a request restarted the check after this probe was sent.
         let (Some(step), Some(pass)) = (self.in_flight.take(), &mut self.pass) else { return };
         let took = step.took.saturating_mul(self.driver.stream_count()).max(replica_took);
@@ -161,7 +163,8 @@ impl<E: Env> Checker<E> {
                 false
             }
             Comparison::Differs(slot) => {
-                let (replica, slot) = (self.replica.member, slot.number());
+                let replica = self.replica.member;
+                let slot = slot.number();
                 tracing::error!(%replica, slot, "a replica differs from its primary");
                 counters.differences.fetch_add(1, Relaxed);
                 true

@@ -136,7 +136,9 @@ pub(super) async fn read_ahead<E: Env>(driver: &Driver<E>, batch: &Batch) {
 /// catches up can receive records faster than its disk writes them. Does not wait if that would delay replies that do
 /// not depend on the disk.
 pub(super) async fn await_disk<E: Env>(driver: &Driver<E>, bytes: usize) {
-    let (link, log, env) = (driver.disk_link(), driver.engine().log(), driver.env());
+    let link = driver.disk_link();
+    let log = driver.engine().log();
+    let env = driver.env();
     if link.thread.get().is_none() {
         return;
     }
@@ -169,7 +171,8 @@ pub(super) async fn read_some<E: Env>(
 ) -> Option<(LogReader, Vec<Batch>)> {
     let (sender, receiver) = oneshot::channel();
     driver.env().spawn_blocking(move || {
-        let (mut batches, mut bytes) = (Vec::new(), 0);
+        let mut batches = Vec::new();
+        let mut bytes = 0;
         let mut read = || -> Result<(), StoreError> {
             while bytes < READ_BYTES
                 && let Some(batch) = reader.next_batch()?
@@ -211,7 +214,8 @@ pub(super) async fn send_history<E: Env>(driver: &Driver<E>, to: &mut (impl Asyn
 /// Asks the primary of this member's shard where each epoch began in its log. Returns `None` if no primary answers in
 /// time, or if the ring has no other member.
 pub(crate) async fn primary_history<E: Env>(driver: &Driver<E>, identity: &Identity) -> Option<History> {
-    let (env, began) = (driver.env(), driver.env().now());
+    let env = driver.env();
+    let began = driver.env().now();
     let asking = async {
         let mut answered_at = began;
         while env.now().since(answered_at) < NO_ANSWER_TIMEOUT {

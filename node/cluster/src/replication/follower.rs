@@ -131,7 +131,8 @@ impl<E: Env> Session<E> {
             PrimaryFrame::Refused { reason } => return Err(StreamError::Refused(reason)),
             _ => return Err(StreamError::Unexpected),
         }
-        let (mut feed, mut unacknowledged_bytes) = (HintFeed::default(), 0);
+        let mut feed = HintFeed::default();
+        let mut unacknowledged_bytes = 0;
         loop {
             let (frame, payload) = self.read(&mut reading).await?;
             let has_backlog = payload.len() >= BACKLOG_BYTES || reading.buffer().len() > GRANT_REQUEST_BYTES_MAX;
@@ -316,7 +317,8 @@ where
 {
     let is_ack = |frame: &ReplicaFrame| matches!(frame, ReplicaFrame::Ack { .. } | ReplicaFrame::AckWithDisk { .. });
     // An acknowledgement and a lease renewal share one system call.
-    let (mut writing, mut frames) = (BufWriter::new(writing), Vec::new());
+    let mut writing = BufWriter::new(writing);
+    let mut frames = Vec::new();
     while outgoing.recv_many(&mut frames, usize::MAX).await > 0 {
         let last_ack = frames.iter().rposition(is_ack);
         for (number, frame) in frames.drain(..).enumerate() {

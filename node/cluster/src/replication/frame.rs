@@ -163,7 +163,9 @@ mod tests {
     async fn a_payload_is_read_to_its_end_and_no_further() {
         let bytes: Vec<u8> = (0..=250).cycle().take(PIECE_BYTES + 100).collect();
         let (first, second) = bytes.split_at(7);
-        let (mut from, mut payload, length) = (AsyncReadExt::chain(first, second), BytesMut::new(), PIECE_BYTES + 60);
+        let mut from = AsyncReadExt::chain(first, second);
+        let mut payload = BytesMut::new();
+        let length = PIECE_BYTES + 60;
         read_piece(&mut from, &mut payload, length).await.unwrap();
         assert_eq!(payload.len(), PIECE_BYTES);
         read_piece(&mut from, &mut payload, length).await.unwrap();
@@ -179,7 +181,8 @@ mod tests {
     /// allowed only for an unreleased format.
     #[tokio::test]
     async fn the_frames_of_0_1_are_these_bytes() {
-        let (epoch, seq) = (ShardEpoch(2), Seq(300));
+        let epoch = ShardEpoch(2);
+        let seq = Seq(300);
         let position = Position { epoch, seq };
         let from = Holder { member: MemberId(4), boot: BootId(5) };
         let mut history = History::new();
@@ -207,7 +210,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_frames_about_disks_are_these_bytes() {
-        let (epoch, seq) = (ShardEpoch(2), Seq(300));
+        let epoch = ShardEpoch(2);
+        let seq = Seq(300);
         let mut history = History::new();
         history.begin(epoch, seq);
         let disk = DiskAck { held: Seq(301), synced: Some(seq), is_stopped: false, syncs_first: true };
@@ -243,7 +247,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_frames_about_reads_are_these_bytes() {
-        let (asked_at, seq) = (Mono(300), Seq(301));
+        let asked_at = Mono(300);
+        let seq = Seq(301);
         let replicas =
             [ReplicaFrame::AskReadLease { asked_at }, ReplicaFrame::ReturnReadLease, ReplicaFrame::AwaitCommit { seq }];
         let lease = ReadLease { asked_at, length: Duration::from_nanos(302), ring: RingEpoch(3), end: seq };

@@ -68,7 +68,8 @@ mod tests {
     #[test]
     fn migrations_get_half_the_bandwidth_and_full_syncs_the_rest() {
         let parent = Bandwidth::new(1_000);
-        let (slots, now) = (parent.for_slots(), Mono(5_000_000_000));
+        let slots = parent.for_slots();
+        let now = Mono(5_000_000_000);
         assert_eq!(slots.charge(500, now), Duration::from_millis(1_000));
         assert_eq!(parent.charge(500, now), Duration::from_millis(1_000), "half of it is for the slots");
         assert_eq!(slots.charge(1, now.plus(Duration::from_secs(1))), Duration::from_millis(2));

@@ -92,7 +92,8 @@ impl Progress {
 
     pub(crate) fn reached(&self, now: Mono) -> Option<StreamPosition> {
         let moved_at = Some(Mono(self.moved_at.load(Ordering::Relaxed))).filter(|at| *at > Mono::ZERO)?;
-        let (seq, is_scanning) = (Seq(self.reached.load(Ordering::Relaxed)), self.is_scanning.load(Ordering::Relaxed));
+        let seq = Seq(self.reached.load(Ordering::Relaxed));
+        let is_scanning = self.is_scanning.load(Ordering::Relaxed);
         (now.since(moved_at) < STALL_TIMEOUT && !self.reads_disk.load(Ordering::Relaxed))
             .then_some(StreamPosition { seq, is_scanning })
     }
@@ -294,8 +295,13 @@ mod tests {
         /// Runs until the replica has the last record, or for at most `ms_max`.
         fn run(&self, ms_max: u64) -> Outcome {
             let Self { log_bytes_max, writers, replica, mut lacks, stage } = *self;
-            let (mut pace, mut speed, mut held_until) = (Pace::default(), Writers::default(), Mono::ZERO);
-            let (mut appended, mut pending, mut held_ms, mut lag_max) = (lacks, 0, 0, 0);
+            let mut pace = Pace::default();
+            let mut speed = Writers::default();
+            let mut held_until = Mono::ZERO;
+            let mut appended = lacks;
+            let mut pending = 0;
+            let mut held_ms = 0;
+            let mut lag_max = 0;
             for ms in 0..ms_max {
                 let now = Mono(1).plus(Duration::from_millis(ms));
                 if ms % 20 == 0 {
@@ -362,7 +368,8 @@ mod tests {
 
     #[test]
     fn a_slow_in_sync_replica_does_not_fall_out_of_the_log() {
-        let (writers, replica) = (200 * MB, 50 * MB);
+        let writers = 200 * MB;
+        let replica = 50 * MB;
         let stream = Simulation { log_bytes_max: LOG_BYTES_MAX, writers, replica, lacks: 0, stage: Stage::InSync };
         let outcome = stream.run(30_000);
         assert!(outcome.lag_max < LOG_BYTES_MAX / 2, "{outcome:?}");
@@ -371,7 +378,9 @@ mod tests {
 
     #[test]
     fn a_long_record_in_transit_does_not_make_a_replica_count_as_slow() {
-        let (mut pace, mut writers, mut now) = (Pace::default(), Writers::default(), Mono(1));
+        let mut pace = Pace::default();
+        let mut writers = Writers::default();
+        let mut now = Mono(1);
         let mut wait = |taken_bytes: u64, lacks_bytes: usize, appended: u64| {
             now = now.plus(PERIOD);
             writers.record(appended, now);
@@ -409,7 +418,9 @@ mod tests {
 
     #[test]
     fn one_long_record_in_a_short_moment_does_not_stop_writers_for_good() {
-        let (mut pace, mut writers, mut now) = (Pace::default(), busy_writers(), Mono(1).plus(PERIOD * 4));
+        let mut pace = Pace::default();
+        let mut writers = busy_writers();
+        let mut now = Mono(1).plus(PERIOD * 4);
         writers.record_pause(PERIOD - Duration::from_micros(100));
         let lag = Lag { taken_bytes: 34 * MB, lacks_bytes: 0, room_bytes: LOG_BYTES_MAX as usize };
         let waits = [(); 2].map(|()| {
@@ -430,7 +441,8 @@ mod tests {
 
     #[test]
     fn writers_do_not_wait_for_a_stalled_replica() {
-        let (progress, now) = (Progress::default(), Mono(5_000_000_000));
+        let progress = Progress::default();
+        let now = Mono(5_000_000_000);
         progress.start_scan();
         assert_eq!(progress.reached(now), None, "nothing was sent yet");
         progress.record_sent(Seq(7), now);
@@ -440,7 +452,8 @@ mod tests {
 
     #[test]
     fn after_the_first_ack_only_acks_count_as_progress() {
-        let (progress, now) = (Progress::default(), Mono(5_000_000_000));
+        let progress = Progress::default();
+        let now = Mono(5_000_000_000);
         progress.start_scan();
         progress.record_sent(Seq(9), now);
         assert!(!progress.record_ack(Seq(7), now));

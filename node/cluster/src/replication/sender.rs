@@ -66,7 +66,9 @@ enum StreamError {
 
 /// Serves a replica that connected, until either side ends the stream.
 pub async fn serve_stream<E: Env>(driver: Arc<Driver<E>>, bandwidth: Bandwidth, stream: E::Stream, peer: Peer) {
-    let (env, task, socket) = (driver.env().clone(), Arc::<SharedTask>::default(), SharedSocket::new(stream));
+    let env = driver.env().clone();
+    let task = Arc::<SharedTask>::default();
+    let socket = SharedSocket::new(stream);
     let serving = serve(driver, bandwidth, Arc::clone(&task), socket.clone(), peer);
     task.run(&env, socket, serving).await;
 }
@@ -79,7 +81,8 @@ async fn serve<E: Env>(
     peer: Peer,
 ) {
     let env = driver.env().clone();
-    let (mut reading, mut writing) = (socket.clone(), socket);
+    let mut reading = socket.clone();
+    let mut writing = socket;
     let first = within(&env, SUBSCRIBE_TIMEOUT, read_frame::<ReplicaFrame>(&mut reading)).await;
     if let Some(Ok(ReplicaFrame::AskHistory)) = first {
         return disk::send_history(&driver, &mut writing).await;
@@ -94,7 +97,8 @@ async fn serve<E: Env>(
     driver.register_stream(from, id, stream);
     driver.report_log_end();
     let log = driver.engine().log();
-    let (kept_after, log_end) = (log.kept_after(), log.end().seq);
+    let kept_after = log.kept_after();
+    let log_end = log.end().seq;
     let is_on_disk = last.seq < kept_after && disk::logs_after(&driver, last.seq).is_some();
     progress.set_reads_disk(is_on_disk);
     let kept_after = if is_on_disk { last.seq } else { kept_after };
@@ -280,7 +284,8 @@ impl<E: Env> Sender<E> {
     /// Sends the records after `after` from the disk, if the in-memory log has dropped them. Continues until that log
     /// holds the next records and is not about to drop them, or until the disk has no more.
     async fn send_from_disk(&mut self, after: Seq) -> Result<(), StreamError> {
-        let (driver, engine) = (Arc::clone(&self.driver), Arc::clone(self.driver.engine()));
+        let driver = Arc::clone(&self.driver);
+        let engine = Arc::clone(self.driver.engine());
         let is_safely_in_memory = |after| {
             let lag = engine.log().lag_after(after);
             after >= engine.log().kept_after() && lag.lacks_bytes < lag.room_bytes
@@ -375,7 +380,8 @@ impl<E: Env> Sender<E> {
         self.ask_for_grant(env.now()).await?;
         // One timer covers many writes, because moving a timer to an earlier time costs a system call.
         let mut timer = pin!(env.sleep(HEARTBEAT));
-        let (mut is_idle, mut sent_before) = (true, self.sent);
+        let mut is_idle = true;
+        let mut sent_before = self.sent;
         loop {
             let appended = self.driver.next_append();
             // Read the log's end before the orders, so that no record written after a close order is sent.

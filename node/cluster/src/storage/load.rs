@@ -33,7 +33,9 @@ pub(super) fn load(
     report: Arc<StorageReport>,
     in_memory: Option<HeldLog>,
 ) -> Option<LogWriter> {
-    let (volumes, began, duty) = (config.volumes.clone(), host.now(), host.duty()?);
+    let volumes = config.volumes.clone();
+    let began = host.now();
+    let duty = host.duty()?;
     // The restart may have interrupted a load. If the engine holds no record, the disk may hold more, so load it.
     let in_memory = in_memory.filter(|held| held.end > Seq(0));
     let found = match read(&*host, &config, &report, in_memory.is_none())? {
@@ -44,11 +46,13 @@ pub(super) fn load(
         }
     };
     let held = in_memory.unwrap_or_else(|| found.held().clone());
-    let (position, written_ms) = (found.position(), found.written_ms());
+    let position = found.position();
+    let written_ms = found.written_ms();
     let is_prefix = *found.held() == held || held.history.is_prefix(position, held.end);
     let boots = found.boots().iter().filter(|_| is_prefix);
     let boots = boots.map(|&ListedBoot { boot, is_complete }| DiskBoot { boot, is_complete }).collect();
-    let (keys, took_ms) = (host.engine().lanes.key_count(), host.now().ms_since(began));
+    let keys = host.engine().lanes.key_count();
+    let took_ms = host.now().ms_since(began);
     if let dropped_bytes @ 1.. = found.torn_bytes() {
         tracing::warn!(dropped_bytes, %position, "the end of the log is incomplete or damaged, and was dropped");
     }

@@ -164,7 +164,8 @@ impl LogWriter {
     pub(super) fn close(&mut self, end: Seq) -> ControlFlow<()> {
         let Some(duty) = self.host.duty().filter(|duty| duty.is_whole) else { return ControlFlow::Break(()) };
         self.work(DiskDuty { is_urgent: true, ..duty }, true);
-        let (is_current, is_healthy) = (self.has_lineage_of(duty), self.log.problem.is_none());
+        let is_current = self.has_lineage_of(duty);
+        let is_healthy = self.log.problem.is_none();
         let FileState::Claimed(store) = &mut self.files else { return ControlFlow::Break(()) };
         if is_current && store.synced().is_some_and(|synced| synced >= end) {
             self.snapshot = Snapshot::None;
@@ -248,7 +249,8 @@ impl LogWriter {
             if !duty.is_whole {
                 return Ok(store.sync()?);
             }
-            let (end, has_all) = (log.end(), log.kept_after() == Seq(0));
+            let end = log.end();
+            let has_all = log.kept_after() == Seq(0);
             if self.host.duty().is_none_or(|now| now.lineage != duty.lineage) {
                 return Ok(());
             }
@@ -277,7 +279,8 @@ impl LogWriter {
     /// Appends the log's new records, and syncs them if that is due.
     fn follow(&mut self, duty: DiskDuty) -> Result<(), Failure> {
         let FileState::Claimed(store) = &mut self.files else { return Ok(()) };
-        let (log, now) = (self.host.engine().log(), self.host.now());
+        let log = self.host.engine().log();
+        let now = self.host.now();
         let through = log.end();
         // The volume's free space does not reflect buffered bytes.
         let mut buffered_bytes = 0;
@@ -291,7 +294,8 @@ impl LogWriter {
             match read {
                 Ok(None) => break,
                 Ok(Some(batch)) => {
-                    let (volume, bytes) = (&*self.volumes.log, batch.bytes.len() as u64);
+                    let volume = &*self.volumes.log;
+                    let bytes = batch.bytes.len() as u64;
                     if check_space_after(volume, buffered_bytes + bytes, 1, "the log").is_err() {
                         store.flush()?;
                         buffered_bytes = 0;
@@ -332,7 +336,8 @@ impl LogWriter {
     fn maintain_snapshot(&mut self, lineage: u64, is_closing: bool) -> Result<(), Failure> {
         let FileState::Claimed(store) = &mut self.files else { return Ok(()) };
         let is_needed = store.needs_snapshot() || self.log.problem.is_some();
-        let (capacity_bytes, data_bytes) = (self.report.log_capacity_bytes(), self.host.engine().data_bytes());
+        let capacity_bytes = self.report.log_capacity_bytes();
+        let data_bytes = self.host.engine().data_bytes();
         let long_bytes = data_bytes.max(LOG_BYTES).min(capacity_bytes / 4).max(1 << 20);
         let work_bytes = self.host.engine().work.bytes();
         let has_much_work = work_bytes - self.snapshot_work_bytes > data_bytes.max(WORK_BYTES);
@@ -352,7 +357,8 @@ impl LogWriter {
             let blocks_commits = self.log.problem.is_some() && self.report.sync() == SyncMode::Always;
             if is_reached && (store.needs_snapshot() || blocks_commits || self.host.committed() >= written.seq()) {
                 let keep_bytes = if self.log.problem.is_some() { 0 } else { LOG_BYTES.min(capacity_bytes / 16) };
-                let (position, end) = (written.position(), store.end());
+                let position = written.position();
+                let end = store.end();
                 store.adopt(written.clone(), keep_bytes)?;
                 if store.end() != end {
                     self.appended = position;
@@ -380,7 +386,8 @@ impl LogWriter {
             }
             let has_log_stopped = self.log.problem.is_some();
             check_snapshot_space(&*self.volumes.main, has_log_stopped)?;
-            let (host, files) = (Arc::clone(&self.host), Arc::clone(&self.volumes.main));
+            let host = Arc::clone(&self.host);
+            let files = Arc::clone(&self.volumes.main);
             let begun = SnapshotJob::begin(host, files, store.begin_snapshot()?, lineage, has_log_stopped);
             let failed = |error| StoreError::Io { file: "the snapshot's thread".to_owned(), error };
             (self.snapshot, self.wants_snapshot) = (Snapshot::Writing(begun.map_err(failed)?), false);

@@ -42,7 +42,8 @@ impl StorageReport {
     }
 
     pub fn samples(&self, now: Mono) -> Vec<Sample> {
-        let (status, facts) = (self.status(now), self.facts());
+        let status = self.status(now);
+        let facts = self.facts();
         let is = |state| u64::from(status.state == state);
         let unsynced = SampleValue::Gauge(status.unsynced_ms as f64 / 1e3);
         let mut samples = vec![

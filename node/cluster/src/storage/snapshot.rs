@@ -53,7 +53,8 @@ impl SnapshotJob {
         lineage: u64,
         has_log_stopped: bool,
     ) -> io::Result<Self> {
-        let ((sender, outcome), orders) = (std::sync::mpsc::channel(), Arc::<SnapshotOrders>::default());
+        let (sender, outcome) = std::sync::mpsc::channel();
+        let orders = Arc::<SnapshotOrders>::default();
         let writer =
             SnapshotThread { host: Arc::clone(&host), files, lineage, has_log_stopped, orders: Arc::clone(&orders) };
         let thread = thread::Builder::new().name("snapshot".into()).spawn(move || {
@@ -94,8 +95,10 @@ struct SnapshotThread {
 impl SnapshotThread {
     fn write(&self, mut new: NewSnapshot) -> Result<WrittenSnapshot, Failure> {
         let engine = self.host.engine();
-        let (mut scan, mut throttle) = (SnapshotScan::begin(engine), Throttle::begin());
-        let (mut flushed_bytes, mut synced_bytes) = (0, 0);
+        let mut scan = SnapshotScan::begin(engine);
+        let mut throttle = Throttle::begin();
+        let mut flushed_bytes = 0;
+        let mut synced_bytes = 0;
         let position = loop {
             self.check_cancelled()?;
             check_snapshot_space(&*self.files, self.has_log_stopped)?;
@@ -122,7 +125,8 @@ impl SnapshotThread {
                 throttle.sleep_if_due();
             }
         };
-        let (keys, wall_ms) = (engine.lanes.key_count(), self.host.wall_ms());
+        let keys = engine.lanes.key_count();
+        let wall_ms = self.host.wall_ms();
         let end = SnapshotEnd { position, history: self.history_through(position)?, keys, wall_ms };
         Ok(new.finish(end)?)
     }

@@ -46,7 +46,8 @@ impl Host for TestHost {
     }
 
     fn complete_data(&self) -> Option<(u64, HeldLog)> {
-        let (duty, mut history) = (*self.duty.lock(), History::new());
+        let duty = *self.duty.lock();
+        let mut history = History::new();
         history.begin(ShardEpoch(1), Seq(1));
         duty.is_whole.then(|| (duty.lineage, HeldLog { history, end: self.engine.log().end().seq }))
     }
@@ -92,7 +93,8 @@ struct Process {
 }
 
 fn config(disk: &MemoryDisk, boot: u64) -> StoreConfig {
-    let (cluster, generation) = (ClusterUuid(1), Generation(1));
+    let cluster = ClusterUuid(1);
+    let generation = Generation(1);
     let origin = Origin { cluster, generation, shard: ShardId(0), member: MemberId(1), boot: BootId(boot) };
     StoreConfig { volumes: disk.volumes(), origin, log_file_bytes: 64 << 10, boots_max: 8 }
 }
@@ -119,8 +121,10 @@ impl Process {
         let engine = Arc::new(Engine::new(EngineConfig { log_bytes_max: 256 << 10, ..EngineConfig::default() }));
         engine.log().begin_epoch(ShardEpoch(1));
         let report = Arc::new(report(Arc::clone(&engine)));
-        let (now_ms, committed) = (AtomicU64::new(1), AtomicU64::new(u64::MAX));
-        let (duty, core) = (Mutex::new(DUTY), core.map(Mutex::new));
+        let now_ms = AtomicU64::new(1);
+        let committed = AtomicU64::new(u64::MAX);
+        let duty = Mutex::new(DUTY);
+        let core = core.map(Mutex::new);
         let (inputs, appended) = Default::default();
         let host = Arc::new(TestHost { engine, now_ms, duty, core, committed, inputs, appended });
         let writer = load::load(Arc::clone(&host) as Arc<dyn Host>, config(disk, boot), Arc::clone(&report), None);
@@ -128,7 +132,8 @@ impl Process {
     }
 
     fn run(&self, words: &[&str]) -> String {
-        let (args, mut reply) = (words.iter().map(|word| word.as_bytes()), ReplyBuf::new(Protocol::Resp2));
+        let args = words.iter().map(|word| word.as_bytes());
+        let mut reply = ReplyBuf::new(Protocol::Resp2);
         let ctx = Ctx { now: UnixMs(1), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
         self.host.engine.execute(lookup(words[0].as_bytes()).unwrap(), &args.collect::<Vec<_>>(), &ctx, &mut reply);
         String::from_utf8(reply.take()).unwrap()
@@ -446,7 +451,9 @@ fn with_always_a_power_cut_at_any_call_loses_nothing_that_the_core_has_committed
     let ring = Arc::new(Ring { feature_level: FeatureLevel::SUPPORTED, ..ring_of_one() });
     let mut most = Seq(0);
     for call in 0..90 {
-        let (me, boot, held) = (ME.member, ME.boot, HeldLog::default());
+        let me = ME.member;
+        let boot = ME.boot;
+        let held = HeldLog::default();
         let core = MemberCore::new(MemberCoreConfig { me, boot, shard: ShardId(0), drift_ppm: 0, held });
         let mut process = Process::start_with(&MemoryDisk::new(call), 1, Some(core.with_disk(SyncMode::Always, true)));
         process.host.send_input(Input::Ring(Arc::clone(&ring)));

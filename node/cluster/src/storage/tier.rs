@@ -117,7 +117,8 @@ impl Tier {
             .name("tier-ask".into())
             .spawn(move || own.async_reads.iter().for_each(AsyncReads::run_submitter))?;
         for number in 0..reads::THREADS {
-            let (tier, reader) = (Arc::clone(&tier), reader.clone());
+            let tier = Arc::clone(&tier);
+            let reader = reader.clone();
             let read = move || tier.reads.serve(number, &reader, |error| tier.record_loss(error));
             thread::Builder::new().name("tier-read".into()).spawn(read)?;
         }
@@ -238,7 +239,8 @@ impl Mover {
             none => none.insert(timed(tier, || Segments::begin(self.reader.clone(), self.segment_bytes))?),
         };
         timed(tier, || segments.remove_unused())?;
-        let (bytes, began) = (engine.memory_use().bytes_to_offload(), Instant::now());
+        let bytes = engine.memory_use().bytes_to_offload();
+        let began = Instant::now();
         let is_backing_off = backoff_until.is_some_and(|until| began < until) && !engine.must_wait_for_round();
         let mut offloaded = Ok(0);
         if bytes == 0 {
@@ -315,7 +317,8 @@ mod tests {
 
     #[test]
     fn a_read_error_pauses_only_the_compaction() {
-        let (engine, disk) = (Arc::new(Engine::new(EngineConfig::default())), MemoryDisk::new(0));
+        let engine = Arc::new(Engine::new(EngineConfig::default()));
+        let disk = MemoryDisk::new(0);
         let run = |line: &str| {
             let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
             let ctx = Ctx { now: UnixMs(1), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
@@ -326,9 +329,12 @@ mod tests {
         engine
             .tier
             .attach(TierConfig { size_bytes: u64::MAX, value_bytes_min: 0 }, Box::new(Handle(Arc::clone(&tier))));
-        let (cluster, generation, files) = (ClusterUuid(1), Generation(1), disk.volumes().main);
+        let cluster = ClusterUuid(1);
+        let generation = Generation(1);
+        let files = disk.volumes().main;
         let origin = Origin { cluster, generation, shard: ShardId(0), member: MemberId(1), boot: BootId(1) };
-        let (reader, segment_bytes) = (SegmentReader::new(Arc::clone(&files), origin), 64 << 10);
+        let reader = SegmentReader::new(Arc::clone(&files), origin);
+        let segment_bytes = 64 << 10;
         let mut segments = Segments::begin(reader.clone(), segment_bytes).unwrap();
         run("SET live value");
         run("SETRANGE dead 100000 end");
@@ -337,7 +343,8 @@ mod tests {
             2
         );
         run("DEL dead");
-        let (segments, began) = (Some(segments), Instant::now());
+        let segments = Some(segments);
+        let began = Instant::now();
         let mut mover =
             Mover { tier, files, reader, segment_bytes, segments, backoff_until: None, rewrites_from: began };
 

@@ -96,7 +96,8 @@ fn parse_range(options: &[&[u8]]) -> Result<(i64, Option<i64>, bool), CommandErr
 }
 
 fn count_ones(bytes: &[u8], range: std::ops::Range<usize>) -> usize {
-    let (first, last) = (range.start.div_ceil(8), range.end / 8);
+    let first = range.start.div_ceil(8);
+    let last = range.end / 8;
     if first >= last {
         return range.filter(|bit| bit_at(bytes, *bit) == 1).count();
     }
@@ -126,7 +127,8 @@ fn find_bit(bytes: &[u8], range: std::ops::Range<usize>, bit: u8) -> Option<usiz
         #[inline(always)]
         || count_leading(whole, if bit == 0 { 0xff } else { 0 }),
     );
-    let (head, tail) = (range.start..range.end.min(first * 8), (first + skipped) * 8..range.end);
+    let head = range.start..range.end.min(first * 8);
+    let tail = (first + skipped) * 8..range.end;
     head.chain(tail).find(|at| bit_at(bytes, *at) == bit)
 }
 
@@ -269,7 +271,8 @@ pub(crate) fn bitop(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> 
         let name = String::from_utf8_lossy(name).to_ascii_uppercase();
         return Err(CommandError::Formatted(format!("ERR BITOP {name} must be called with at least two source keys.")));
     }
-    let (mut len, mut decompressed_bytes) = (0, 0);
+    let mut len = 0;
+    let mut decompressed_bytes = 0;
     for key in keys {
         let key = txn.key(key);
         txn.count_next_lookup();
@@ -392,7 +395,8 @@ impl Field {
     /// Returns the offset of the first byte that the field overlaps, and a copy of the overlapped bytes with `value`
     /// written into the field.
     fn write(self, bytes: &[u8], offset: usize, value: i64) -> (usize, Vec<u8>) {
-        let (first, end) = (offset / 8, (offset + self.bits).div_ceil(8));
+        let first = offset / 8;
+        let end = (offset + self.bits).div_ceil(8);
         let mut part: Vec<u8> = (first..end).map(|at| bytes.get(at).copied().unwrap_or(0)).collect();
         for bit in 0..self.bits {
             let at = offset + bit - first * 8;
@@ -422,7 +426,8 @@ pub(crate) fn bitfield_ro(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBu
 }
 
 fn parse_steps(mut rest: &[&[u8]]) -> Result<Vec<FieldStep>, CommandError> {
-    let (mut steps, mut overflow) = (Vec::new(), Overflow::Wrap);
+    let mut steps = Vec::new();
+    let mut overflow = Overflow::Wrap;
     loop {
         let (action, tail) = match rest {
             [] => return Ok(steps),
@@ -542,14 +547,16 @@ mod tests {
         ) {
             use BitOperation::{And, AndOr, Diff, Diff1, Not, One, Or, Xor};
             let sources: Vec<&[u8]> = sources.iter().map(Vec::as_slice).collect();
-            let (first, len) = (sources[0], sources.iter().map(|source| source.len()).max().unwrap());
+            let first = sources[0];
+            let len = sources.iter().map(|source| source.len()).max().unwrap();
             for operation in [And, Or, Xor, Not, Diff, Diff1, AndOr, One] {
                 let others = if operation == Not { &[] } else { &sources[1..] };
                 let result = operation.apply(first, others, len);
                 prop_assert_eq!(result.len(), len);
                 prop_assert_eq!(&result, &vectorized(#[inline(always)] || operation.apply(first, others, len)));
                 for at in 0..len * 8 {
-                    let (first, ones) = (bit_at(first, at), others.iter().map(|other| bit_at(other, at)).sum::<u8>());
+                    let first = bit_at(first, at);
+                    let ones = others.iter().map(|other| bit_at(other, at)).sum::<u8>();
                     let expected = match operation {
                         And => usize::from(first + ones) == sources.len(),
                         Or => first + ones > 0,

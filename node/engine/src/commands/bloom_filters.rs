@@ -69,7 +69,8 @@ pub(crate) fn bf_insert(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf)
 pub(crate) fn bf_exists(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, key, items @ ..] = args else { return Err(CommandError::Syntax) };
     let key = txn.key(key);
-    let (filter, string) = (read(txn, &key)?, string_of(txn, &key));
+    let filter = read(txn, &key)?;
+    let string = string_of(txn, &key);
     for item in items {
         reply.boolean(filter.as_ref().is_some_and(|filter| filter.contains(string, filter.hash(item))));
     }
@@ -138,7 +139,8 @@ fn add_all(
     options: &Options,
     items: &[&[u8]],
 ) -> Result<Vec<Result<bool, GrowthLimit>>, CommandError> {
-    let (found, bytes_max) = (read(txn, key)?, txn.string_bytes_max());
+    let found = read(txn, key)?;
+    let bytes_max = txn.string_bytes_max();
     let is_absent = found.is_none();
     let mut filter = found.map_or_else(|| options.new_filter(bytes_max), Ok)?;
     // With short items, the replication record is many times longer than the request, so reserve its space first.
@@ -226,7 +228,9 @@ impl Options {
 
     /// Parses the options of BF.INSERT, or the two options of BF.RESERVE. Returns the items that follow the options.
     fn parse<'w>(&mut self, words: &'w [&'w [u8]], is_insert: bool) -> Result<&'w [&'w [u8]], CommandError> {
-        let (mut words, mut expansion, mut scales) = (words.iter(), None, true);
+        let mut words = words.iter();
+        let mut expansion = None;
+        let mut scales = true;
         while let Some(word) = words.next() {
             let mut value = || words.next().copied().ok_or(CommandError::Syntax);
             match () {

@@ -93,7 +93,8 @@ impl<'a> Options<'a> {
             text.map_or(Some(default), parse_int).ok_or_else(invalid)
         };
         let increment = number("Increment", self.increment, 1)?;
-        let (lower, upper) = (number("LBOUND", self.lower, i64::MIN)?, number("UBOUND", self.upper, i64::MAX)?);
+        let lower = number("LBOUND", self.lower, i64::MIN)?;
+        let upper = number("UBOUND", self.upper, i64::MAX)?;
         if lower > upper {
             return Err(CROSSED_BOUNDS);
         }
@@ -117,7 +118,8 @@ impl<'a> Options<'a> {
         if number("Increment", increment)?.is_infinite() {
             return Err(CommandError::Other("ERR BYFLOAT increment cannot be Infinity"));
         }
-        let (lower, upper) = (self.lower.unwrap_or(b"-inf"), self.upper.unwrap_or(b"inf"));
+        let lower = self.lower.unwrap_or(b"-inf");
+        let upper = self.upper.unwrap_or(b"inf");
         let bounds = number("LBOUND", lower)?..=number("UBOUND", upper)?;
         if bounds.is_empty() {
             return Err(CROSSED_BOUNDS);

@@ -109,7 +109,8 @@ fn scan(txn: &mut Txn<'_>, args: &[&[u8]], last: Slot, reply: &mut ReplyBuf) -> 
 
 /// Splits the options into those that SCAN also has and the value of SLOT, which limits the scan to one slot.
 fn split_slot<'a>(options: &[&'a [u8]]) -> Result<(Vec<&'a [u8]>, Option<Slot>), CommandError> {
-    let (mut others, mut only_slot) = (Vec::new(), None);
+    let mut others = Vec::new();
+    let mut only_slot = None;
     let (pairs, rest) = options.as_chunks::<2>();
     for [word, value] in pairs {
         if is(word, "SLOT") {

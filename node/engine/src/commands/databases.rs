@@ -14,7 +14,8 @@ pub(crate) fn r#move(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
     if db == txn.db {
         return Err(CommandError::Other("ERR source and destination objects are the same"));
     }
-    let (from, to) = (txn.key(name), txn.key_in(db, name));
+    let from = txn.key(name);
+    let to = txn.key_in(db, name);
     let can_move = txn.peek(&from).is_some() && txn.peek(&to).is_none();
     if can_move {
         txn.rename(&from, &to)?;
@@ -35,7 +36,8 @@ pub(crate) fn swapdb(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
     let first = number(first, "ERR invalid first DB index")?;
     let second = number(second, "ERR invalid second DB index")?;
     let database = |db| u8::try_from(db).ok().filter(|db| *db < DATABASES).ok_or(OUT_OF_RANGE);
-    let (first, second) = (database(first)?, database(second)?);
+    let first = database(first)?;
+    let second = database(second)?;
     if first != second {
         txn.swap(txn.db.with_number(first), txn.db.with_number(second));
     }

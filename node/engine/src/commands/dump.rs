@@ -73,7 +73,8 @@ pub(crate) fn restore(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -
     let invalid = |_| CommandError::Other("ERR Invalid TTL value, must be >= 0");
     let ttl = u64::try_from(int(ttl)?).map_err(invalid)?;
     // Decode the whole payload before changing anything.
-    let (mut decoded, mut elements) = (RecordWriter::default(), 0);
+    let mut decoded = RecordWriter::default();
+    let mut elements = 0;
     let (bytes_max, too_large) = txn.result_bytes_max();
     let mut push_change = |change: Change<'_>| {
         if decoded.len() <= bytes_max {

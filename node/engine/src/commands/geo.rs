@@ -55,7 +55,8 @@ fn reply_points(
     write_point: fn(Option<Point>, &mut ReplyBuf),
 ) -> CommandResult {
     let [_, key, members @ ..] = args else { return Err(CommandError::Syntax) };
-    let (key, seed) = (txn.key(key), txn.engine.seed);
+    let key = txn.key(key);
+    let seed = txn.engine.seed;
     let set = txn.sorted_set(&key)?;
     reply.array(members.len());
     for member in members {
@@ -71,7 +72,8 @@ pub(crate) fn geodist(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -
         [unit] => parse_unit(unit)?,
         _ => return Err(CommandError::Syntax),
     };
-    let (key, seed) = (txn.key(key), txn.engine.seed);
+    let key = txn.key(key);
+    let seed = txn.engine.seed;
     let set = txn.sorted_set(&key)?;
     let point = |member| set.and_then(|set| set.score(seed, member)).map(point_of);
     match (point(from), point(to)) {
@@ -224,8 +226,11 @@ impl<'a> Search<'a> {
         form: SearchForm,
         locate: Locate<'_>,
     ) -> CommandResult {
-        let (mut from_member, mut from_point, mut by_polygon) = (false, false, false);
-        let (mut by_radius, mut by_box) = (false, false);
+        let mut from_member = false;
+        let mut from_point = false;
+        let mut by_polygon = false;
+        let mut by_radius = false;
+        let mut by_box = false;
         self.parse_common(options, |search, word, tail| match tail {
             _ if form == SearchForm::SearchStore && is(word, "STOREDIST") => {
                 search.stores_distance = true;
@@ -358,7 +363,8 @@ struct SearchMatch<'a> {
 
 fn search(txn: &mut Txn<'_>, args: &[&[u8]], form: SearchForm, reply: &mut ReplyBuf) -> CommandResult {
     let at = if form == SearchForm::SearchStore { 2 } else { 1 };
-    let (key, seed) = (txn.key(args.get(at).ok_or(CommandError::Syntax)?), txn.engine.seed);
+    let key = txn.key(args.get(at).ok_or(CommandError::Syntax)?);
+    let seed = txn.engine.seed;
     let mut budget = CopyBudget::new(txn, reply);
     txn.count_next_lookup();
     let set = txn.sorted_set(&key)?;

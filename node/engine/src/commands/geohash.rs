@@ -154,7 +154,8 @@ pub(super) fn distance_m(a: Point, b: Point) -> f64 {
     if v == 0.0 {
         return latitude_distance_m(a.latitude, b.latitude);
     }
-    let (lat_a, lat_b) = (a.latitude.to_radians(), b.latitude.to_radians());
+    let lat_a = a.latitude.to_radians();
+    let lat_b = b.latitude.to_radians();
     let u = ((lat_b - lat_a) / 2.0).sin();
     2.0 * EARTH_RADIUS_M * (u * u + lat_a.cos() * lat_b.cos() * v * v).sqrt().asin()
 }
@@ -181,9 +182,12 @@ pub(super) struct Area {
 impl Area {
     /// A polygon, whose centre is the mean of its corners in 3D coordinates.
     pub(super) fn polygon(corners: Vec<Point>) -> Self {
-        let (mut x, mut y, mut z) = (0.0, 0.0, 0.0);
+        let mut x = 0.0;
+        let mut y = 0.0;
+        let mut z = 0.0;
         for corner in &corners {
-            let (longitude, latitude) = (corner.longitude.to_radians(), corner.latitude.to_radians());
+            let longitude = corner.longitude.to_radians();
+            let latitude = corner.latitude.to_radians();
             x += EARTH_RADIUS_M * latitude.cos() * longitude.cos();
             y += EARTH_RADIUS_M * latitude.cos() * longitude.sin();
             z += EARTH_RADIUS_M * latitude.sin();
@@ -287,7 +291,8 @@ fn steps_for(reach_m: f64, latitude: f64) -> u32 {
     if reach_m == 0.0 {
         return STEPS_MAX;
     }
-    let (mut reach_m, mut steps) = (reach_m, 1_i32);
+    let mut reach_m = reach_m;
+    let mut steps = 1_i32;
     while reach_m < MERCATOR_MAX_M {
         reach_m *= 2.0;
         steps += 1;
@@ -332,7 +337,8 @@ mod tests {
         ) {
             // Outside these bounds, a circle could cross the edge of the map.
             prop_assume!(centre.latitude.abs() < 70.0 && centre.longitude.abs() < 150.0);
-            let (north_m, east_m) = (reach_m * part * angle.sin(), reach_m * part * angle.cos());
+            let north_m = reach_m * part * angle.sin();
+            let east_m = reach_m * part * angle.cos();
             let latitude = centre.latitude + (north_m / EARTH_RADIUS_M).to_degrees();
             let east = (east_m / EARTH_RADIUS_M / latitude.to_radians().cos()).to_degrees();
             let point = Point { longitude: centre.longitude + east, latitude };

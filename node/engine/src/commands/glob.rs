@@ -20,7 +20,8 @@ struct Matcher<F> {
 
 impl<F: Fn(u8) -> u8> Matcher<F> {
     fn matches(&self, pattern: &[u8], text: &[u8]) -> bool {
-        let (mut pattern, mut text) = (pattern, text);
+        let mut pattern = pattern;
+        let mut text = text;
         // The backtracking state of the last `*`: the pattern after it, and the text at which that pattern was last
         // tried.
         let mut retry: Option<(&[u8], &[u8])> = None;
@@ -80,7 +81,8 @@ impl<F: Fn(u8) -> u8> Matcher<F> {
                     tail
                 }
                 [first, b'-', last, tail @ ..] => {
-                    let (first, last) = ((self.fold)(*first), (self.fold)(*last));
+                    let first = (self.fold)(*first);
+                    let last = (self.fold)(*last);
                     found |= (first.min(last)..=first.max(last)).contains(&(self.fold)(byte));
                     tail
                 }

@@ -140,7 +140,8 @@ fn change_fields(
     change: impl Fn(&mut Txn<'_>, &Key<'_>, &[u8], Option<UnixMs>) -> i64,
 ) -> CommandResult {
     let key = txn.key(key);
-    let (seed, now) = (txn.engine.seed, txn.now);
+    let seed = txn.engine.seed;
+    let now = txn.now;
     txn.hash(&key)?;
     reply.array(fields.len());
     for field in fields {
@@ -185,7 +186,8 @@ fn reply_expiries(
         read => read?,
     };
     let key = txn.key(key);
-    let (seed, now) = (txn.engine.seed, txn.now);
+    let seed = txn.engine.seed;
+    let now = txn.now;
     let hash = txn.hash(&key)?;
     reply.array(fields.len());
     for field in fields {
@@ -219,7 +221,8 @@ pub(crate) fn hgetex(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
         Some(_) => Some(Expiry::Never),
         None => None,
     };
-    let (seed, now) = (txn.engine.seed, txn.now);
+    let seed = txn.engine.seed;
+    let now = txn.now;
     reply.array(fields.len());
     for field in fields {
         let hash = txn.hash(&key)?;
@@ -308,7 +311,8 @@ pub(crate) fn hsetex(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
     })?;
     let (pairs, _) = pairs.as_chunks::<2>();
     let key = txn.key(key);
-    let (seed, now) = (txn.engine.seed, txn.now);
+    let seed = txn.engine.seed;
+    let now = txn.now;
     let exists = txn.hash(&key)?.is_some();
     if options.key_condition.is_some_and(|condition| (condition == Condition::KeyPresent) != exists) {
         reply.integer(0);

@@ -74,7 +74,8 @@ pub(crate) fn pfmerge(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -
 
 /// Returns the union of the keys' values, and whether any of them is dense.
 fn union(txn: &mut Txn<'_>, keys: &[&[u8]]) -> Result<(Registers, bool), CommandError> {
-    let (mut registers, mut any_dense) = (Registers::default(), false);
+    let mut registers = Registers::default();
+    let mut any_dense = false;
     for key in keys {
         let key = txn.key(key);
         txn.count_next_lookup();

@@ -138,7 +138,8 @@ pub(crate) fn rename(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
         return Err(CommandError::NoSuchKey);
     }
     if from != to {
-        let (from, to) = (txn.key(from), txn.key(to));
+        let from = txn.key(from);
+        let to = txn.key(to);
         txn.rename(&from, &to)?;
     }
     reply.ok();
@@ -150,7 +151,8 @@ pub(crate) fn renamenx(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) 
     if txn.peek(&txn.key(from)).is_none() {
         return Err(CommandError::NoSuchKey);
     }
-    let (from, to) = (txn.key(from), txn.key(to));
+    let from = txn.key(from);
+    let to = txn.key(to);
     let free = txn.peek(&to).is_none();
     if free {
         txn.rename(&from, &to)?;
@@ -161,7 +163,9 @@ pub(crate) fn renamenx(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) 
 
 pub(crate) fn copy(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, from, to, options @ ..] = args else { return Err(CommandError::Syntax) };
-    let (mut replace, mut db, mut rest) = (false, txn.db, options);
+    let mut replace = false;
+    let mut db = txn.db;
+    let mut rest = options;
     loop {
         rest = match rest {
             [] => break,
@@ -179,7 +183,8 @@ pub(crate) fn copy(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> C
     if from == to && db == txn.db {
         return Err(CommandError::Other("ERR source and destination objects are the same"));
     }
-    let (from, to) = (txn.key(from), txn.key_in(db, to));
+    let from = txn.key(from);
+    let to = txn.key_in(db, to);
     txn.count_next_lookup();
     let can_copy = txn.peek(&from).is_some() && (replace || txn.peek(&to).is_none());
     if can_copy {
@@ -191,8 +196,11 @@ pub(crate) fn copy(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> C
 
 pub(crate) fn keys(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, pattern] = args else { return Err(CommandError::Syntax) };
-    let (db, now, slots) = (txn.db, txn.now, txn.engine.slots());
-    let (counts, mut found) = (txn.keys_by_lane()?, Vec::<Vec<u8>>::new());
+    let db = txn.db;
+    let now = txn.now;
+    let slots = txn.engine.slots();
+    let counts = txn.keys_by_lane()?;
+    let mut found = Vec::<Vec<u8>>::new();
     for (number, _) in counts.iter().enumerate().filter(|(_, count)| **count > 0) {
         txn.visit_lane(number, |lane| {
             let entries = lane.entries_with(db, slots.own_in(number));
@@ -215,10 +223,13 @@ pub(crate) fn dbsize(txn: &mut Txn<'_>, _: &[&[u8]], reply: &mut ReplyBuf) -> Co
 const RANDOM_KEY_DRAWS: usize = 100;
 
 pub(crate) fn randomkey(txn: &mut Txn<'_>, _: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
-    let (db, now, slots) = (txn.db, txn.now, txn.engine.slots());
+    let db = txn.db;
+    let now = txn.now;
+    let slots = txn.engine.slots();
     let mut rng = txn.rng();
     let counts = txn.keys_by_lane()?;
-    let (rank, mut passed) = (rng.below(counts.iter().map(|&count| count as usize).sum()), 0);
+    let rank = rng.below(counts.iter().map(|&count| count as usize).sum());
+    let mut passed = 0;
     let chosen = counts.iter().position(|&count| {
         passed += count as usize;
         rank < passed

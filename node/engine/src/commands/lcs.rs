@@ -16,7 +16,8 @@ struct LcsOptions {
 
 pub(crate) fn lcs(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, first, second, rest @ ..] = args else { return Err(CommandError::Syntax) };
-    let (a, b) = (&text_of_key(txn, first)?, &text_of_key(txn, second)?);
+    let a = &text_of_key(txn, first)?;
+    let b = &text_of_key(txn, second)?;
     let options = parse(rest)?;
     let table = LcsTable::new(a, b, txn.string_bytes_max())?;
     if options.length {
@@ -104,7 +105,8 @@ impl LcsTable {
         lengths.resize(columns, 0);
         for byte in a {
             // The index at which the previous row starts, and the value of the cell to the left.
-            let (above, mut left) = (lengths.len() - columns, 0);
+            let above = lengths.len() - columns;
+            let mut left = 0;
             lengths.push(0);
             for (column, other) in b.iter().enumerate() {
                 let at = |column: usize, lengths: &[u32]| lengths.get(above + column).copied().unwrap_or(0);
@@ -123,7 +125,8 @@ impl LcsTable {
     /// Backtracks from the ends of both strings, and calls `visit` with the two indexes of each common byte, last byte
     /// first.
     fn backtrack(&self, a: &[u8], b: &[u8], mut visit: impl FnMut(usize, usize)) {
-        let (mut i, mut j) = (a.len(), b.len());
+        let mut i = a.len();
+        let mut j = b.len();
         while i > 0 && j > 0 {
             if a.get(i - 1) == b.get(j - 1) {
                 (i, j) = (i - 1, j - 1);

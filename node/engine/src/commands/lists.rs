@@ -115,7 +115,8 @@ pub(crate) fn llen(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> C
 
 pub(crate) fn lrange(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, key, start, end] = args else { return Err(CommandError::Syntax) };
-    let (start, end) = (int(start)?, int(end)?);
+    let start = int(start)?;
+    let end = int(end)?;
     let key = txn.key(key);
     let list = txn.list(&key)?;
     let range = rank_range(start, end, list.map_or(0, |list| list.len()));
@@ -162,7 +163,8 @@ pub(crate) fn linsert(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -
         return Ok(());
     };
     let pivot = Item::of(pivot);
-    let (len, found) = (list.len(), list.range(0, usize::MAX).position(|element| element == pivot));
+    let len = list.len();
+    let found = list.range(0, usize::MAX).position(|element| element == pivot);
     match found {
         None => reply.integer(-1),
         Some(at) => {
@@ -177,7 +179,8 @@ pub(crate) fn lrem(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> C
     let [_, key, count, value] = args else { return Err(CommandError::Syntax) };
     let count = signed_count(count)?;
     let limit = if count == 0 { usize::MAX } else { usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX) };
-    let (key, value) = (txn.key(key), &Item::of(value));
+    let key = txn.key(key);
+    let value = &Item::of(value);
     let found: Vec<usize> = match txn.list(&key)? {
         None => Vec::new(),
         Some(list) if count >= 0 => {
@@ -202,7 +205,8 @@ pub(crate) fn lrem(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> C
 
 pub(crate) fn ltrim(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, key, start, end] = args else { return Err(CommandError::Syntax) };
-    let (start, end) = (int(start)?, int(end)?);
+    let start = int(start)?;
+    let end = int(end)?;
     let key = txn.key(key);
     if let Some(len) = txn.list(&key)?.map(|list| list.len()) {
         let kept = rank_range(start, end, len);
@@ -219,7 +223,10 @@ pub(crate) fn ltrim(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> 
 
 pub(crate) fn lpos(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, key, value, options @ ..] = args else { return Err(CommandError::Syntax) };
-    let (mut rank, mut count, mut compared_max, mut rest) = (1, None, usize::MAX, options);
+    let mut rank = 1;
+    let mut count = None;
+    let mut compared_max = usize::MAX;
+    let mut rest = options;
     loop {
         rest = match rest {
             [] => break,
@@ -249,7 +256,8 @@ pub(crate) fn lpos(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> C
             _ => return Err(CommandError::Syntax),
         }
     }
-    let (key, value) = (txn.key(key), &Item::of(value));
+    let key = txn.key(key);
+    let value = &Item::of(value);
     let limit = match count {
         None => 1,
         Some(0) => usize::MAX,
@@ -297,7 +305,8 @@ fn move_element(
     reply: &mut ReplyBuf,
 ) -> CommandResult {
     let shifts_source = from == to && to_end == End::Left;
-    let (from, to) = (txn.key(from), txn.key(to));
+    let from = txn.key(from);
+    let to = txn.key(to);
     let Some(list) = txn.list(&from)? else {
         reply.null();
         return Ok(());

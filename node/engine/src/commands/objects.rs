@@ -94,7 +94,8 @@ pub(crate) fn memory(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
 
 /// Replies with the fields of MEMORY STATS that the engine tracks. INFO reports the memory of the whole process.
 fn stats(txn: &mut Txn<'_>, reply: &mut ReplyBuf) -> CommandResult {
-    let (mut bytes, mut keys) = (0, 0);
+    let mut bytes = 0;
+    let mut keys = 0;
     txn.visit_lanes(0, |_, lane| {
         (bytes, keys) = (bytes + lane.used_bytes() as u64, keys + lane.len() as u64);
         ControlFlow::Continue(())

@@ -85,7 +85,8 @@ pub(super) fn reply_help(command: &str, lines: &[&str], reply: &mut ReplyBuf) {
 pub(super) fn rank_range(start: i64, end: i64, len: usize) -> std::ops::Range<usize> {
     let len = i64::try_from(len).unwrap_or(i64::MAX);
     let from_end = |rank: i64| if rank < 0 { rank.saturating_add(len) } else { rank };
-    let (start, end) = (from_end(start).max(0), from_end(end).min(len.saturating_sub(1)));
+    let start = from_end(start).max(0);
+    let end = from_end(end).min(len.saturating_sub(1));
     if start > end {
         return 0..0;
     }

@@ -14,7 +14,8 @@ use crate::time::UnixMs;
 /// Replies with the value and a token, each of which may be null.
 pub(super) fn getex_fill(txn: &mut Txn<'_>, key: &[u8], options: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let FillOptions { hold_ms, below_ms, wait } = FillOptions::parse(options)?;
-    let (key, UnixMs(now_ms)) = (txn.key(key), txn.now);
+    let key = txn.key(key);
+    let UnixMs(now_ms) = txn.now;
     reply.array(2);
     txn.count_next_lookup();
     let (is_absent, expires_soon) = match txn.entry(&key) {
@@ -50,7 +51,9 @@ struct FillOptions {
 impl FillOptions {
     fn parse(words: &[&[u8]]) -> Result<Self, CommandError> {
         let (pairs, []) = words.as_chunks::<2>() else { return Err(CommandError::Syntax) };
-        let (mut hold, mut below, mut wait) = (None, None, None);
+        let mut hold = None;
+        let mut below = None;
+        let mut wait = None;
         for [word, seconds] in pairs {
             let option = match () {
                 () if is(word, "FILL") => &mut hold,

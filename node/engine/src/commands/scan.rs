@@ -65,12 +65,17 @@ pub(super) fn find_keys(
     mut end: u16,
     options: &ScanOptions<'_>,
 ) -> Result<ScanPage, CommandError> {
-    let (db, now, seed, slots) = (txn.db, txn.now, txn.engine.seed, txn.engine.slots());
+    let db = txn.db;
+    let now = txn.now;
+    let seed = txn.engine.seed;
+    let slots = txn.engine.slots();
     if let Some(only) = db.slot() {
         (first, from) = (first, from).max((only, 0));
         end = end.min(only.number() + 1);
     }
-    let (mut found, mut remaining, mut candidates) = (Vec::new(), options.count, txn.candidate_slots()?);
+    let mut found = Vec::new();
+    let mut remaining = options.count;
+    let mut candidates = txn.candidate_slots()?;
     let mut next = first.number();
     while next < end {
         if remaining == 0 {
@@ -78,7 +83,8 @@ pub(super) fn find_keys(
         }
         let Some(slot) = candidates.first_from(next).filter(|slot| slot.number() < end) else { break };
         next = slot.number() + 1;
-        let (number, from) = (lane_of(slot), if slot == first { from } else { 0 });
+        let number = lane_of(slot);
+        let from = if slot == first { from } else { 0 };
         let stopped = txn.visit_lane(number, |lane| {
             let own = slots.own_in(number);
             let Some(entries) = lane.entries(db, slot).filter(|entries| own.contains(slot) && !entries.is_empty())
@@ -107,7 +113,8 @@ pub(super) fn find_keys(
 pub(crate) fn hscan(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, key, cursor, options @ ..] = args else { return Err(CommandError::Syntax) };
     let from = parse_cursor(cursor)? << SCAN_SHIFT;
-    let (key, seed) = (txn.key(key), txn.engine.seed);
+    let key = txn.key(key);
+    let seed = txn.engine.seed;
     let mut found = Vec::new();
     let Some(hash) = txn.hash(&key)? else { return reply_absent(reply) };
     let options = ScanOptions::parse(options, ScanTarget::Fields)?;
@@ -129,7 +136,8 @@ pub(crate) fn hscan(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> 
 pub(crate) fn sscan(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, key, cursor, options @ ..] = args else { return Err(CommandError::Syntax) };
     let from = parse_cursor(cursor)? << SCAN_SHIFT;
-    let (key, seed) = (txn.key(key), txn.engine.seed);
+    let key = txn.key(key);
+    let seed = txn.engine.seed;
     let mut found = Vec::new();
     let Some(set) = txn.set(&key)? else { return reply_absent(reply) };
     let options = ScanOptions::parse(options, ScanTarget::Members)?;
@@ -146,7 +154,8 @@ pub(crate) fn sscan(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> 
 pub(crate) fn zscan(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, key, cursor, options @ ..] = args else { return Err(CommandError::Syntax) };
     let from = parse_cursor(cursor)? << SCAN_SHIFT;
-    let (key, seed) = (txn.key(key), txn.engine.seed);
+    let key = txn.key(key);
+    let seed = txn.engine.seed;
     let mut found = Vec::new();
     let Some(set) = txn.sorted_set(&key)? else { return reply_absent(reply) };
     let options = ScanOptions::parse(options, ScanTarget::ScoredMembers)?;

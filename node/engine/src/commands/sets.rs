@@ -45,7 +45,8 @@ pub(crate) fn srem(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> C
 
 pub(crate) fn smove(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, from, to, member] = args else { return Err(CommandError::Syntax) };
-    let (from, to) = (txn.key(from), txn.key(to));
+    let from = txn.key(from);
+    let to = txn.key(to);
     let seed = txn.engine.seed;
     let Some(source) = txn.set(&from)? else {
         reply.integer(0);
@@ -237,11 +238,13 @@ fn store_combined(txn: &mut Txn<'_>, args: &[&[u8]], operation: Operation, reply
     let members = combine(txn, keys, operation, reply)?;
     // The members are copied, because the destination may be one of the sources. In the replication record, each also
     // needs an operation code and a length.
-    let (count, bytes) = (members.len(), members.iter().map(|member| member.text_len() + 4).sum());
+    let count = members.len();
+    let bytes = members.iter().map(|member| member.text_len() + 4).sum();
     let mut copies = Vec::with_capacity(bytes);
     members.into_iter().for_each(|member| write_bytes(&member.text(), &mut copies));
     txn.reserve_result(count, bytes)?;
-    let (to, mut rest) = (txn.key(to), copies.as_slice());
+    let to = txn.key(to);
+    let mut rest = copies.as_slice();
     txn.clear_destination(&to, count > 0);
     reply.count(count);
     txn.add_elements(&to, std::iter::from_fn(|| take_bytes(&mut rest)), |member| Change::SetAdd { member });
@@ -275,7 +278,8 @@ fn combine<'t>(
     operation: Operation,
     reply: &ReplyBuf,
 ) -> Result<Vec<Item<'t>>, CommandError> {
-    let (seed, mut budget) = (txn.engine.seed, CopyBudget::new(txn, reply));
+    let seed = txn.engine.seed;
+    let mut budget = CopyBudget::new(txn, reply);
     let sets = sets_of(txn, keys, operation)?;
     let members = match operation {
         Operation::Union => union(seed, &sets, &mut budget)?,

@@ -31,7 +31,8 @@ impl<'a> Pattern<'a> {
         let Some(star) = text.iter().position(|byte| *byte == b'*') else {
             return if text == b"#" { Self::Element } else { Self::NoKey };
         };
-        let (prefix, suffix) = (text.get(..star).or_bug(), text.get(star + 1..).or_bug());
+        let prefix = text.get(..star).or_bug();
+        let suffix = text.get(star + 1..).or_bug();
         let arrow = suffix.windows(2).position(|pair| pair == b"->");
         let split = arrow.and_then(|at| Some((suffix.get(..at)?, suffix.get(at + 2..)?)));
         match split.filter(|(_, field)| !field.is_empty()) {
@@ -72,7 +73,9 @@ impl<'a> Pattern<'a> {
         if home.is_some_and(|home| home != Slot::of_key(&name)) {
             return Ok(read(None));
         }
-        let (key, seed, now) = (txn.key(&name), txn.engine.seed, txn.now);
+        let key = txn.key(&name);
+        let seed = txn.engine.seed;
+        let now = txn.now;
         txn.count_next_lookup();
         let value = match (txn.entry(&key).map(Entry::value), field) {
             (Some(value @ (ValueRef::String(_) | ValueRef::Compressed(_))), None) => {
@@ -194,7 +197,8 @@ fn sort_elements(txn: &mut Txn<'_>, args: &[&[u8]], may_store: bool, reply: &mut
     let [_, name, options @ ..] = args else { return Err(CommandError::Syntax) };
     let home = (txn.engine.cluster_mode && txn.db.slot().is_none()).then(|| Slot::of_key(name));
     let mut options = SortOptions::parse(home, options, may_store)?;
-    let (key, mut budget) = (txn.key(name), CopyBudget::new(txn, reply));
+    let key = txn.key(name);
+    let mut budget = CopyBudget::new(txn, reply);
     let mut copy = |element: Item<'_>| budget.copy(&element.text());
     txn.count_next_lookup();
     let (elements, is_set): (Result<Vec<_>, _>, bool) = match txn.entry(&key).map(Entry::value) {

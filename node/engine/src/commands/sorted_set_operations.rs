@@ -136,7 +136,8 @@ pub(crate) fn zintercard(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf
     let sources = keys.iter().map(|key| txn.peek(&txn.key(key)).map(Entry::value));
     let mut sources: Vec<_> = sources.map(|value| Source { value, weight: 1.0, ignores_scores: true }).collect();
     sources.sort_by_key(Source::len);
-    let (seed, (first, others)) = (txn.engine.seed, sources.split_first().ok_or(CommandError::Syntax)?);
+    let seed = txn.engine.seed;
+    let (first, others) = sources.split_first().ok_or(CommandError::Syntax)?;
     let common = first.iter().filter(|(member, _)| others.iter().all(|other| other.score(seed, *member).is_some()));
     reply.count(common.take(limit).count());
     Ok(())
@@ -162,7 +163,9 @@ impl<'a, 'b> Request<'a, 'b> {
     ) -> Result<Self, CommandError> {
         let (keys, mut rest) = counted_keys(rest, command)?;
         check_types(txn, keys)?;
-        let (mut weights, mut aggregate, mut with_scores) = (vec![1.0; keys.len()], Aggregate::Sum, false);
+        let mut weights = vec![1.0; keys.len()];
+        let mut aggregate = Aggregate::Sum;
+        let mut with_scores = false;
         let aggregates = operation != Operation::Difference;
         loop {
             rest = match rest {
@@ -265,7 +268,8 @@ impl<'a> Source<'a> {
 
 /// The resulting members in the order of (score, member).
 fn combine(txn: &Txn<'_>, request: &Request<'_, '_>, reply: &ReplyBuf) -> Result<Vec<(Vec<u8>, f64)>, CommandError> {
-    let (seed, mut budget) = (txn.engine.seed, CopyBudget::new(txn, reply));
+    let seed = txn.engine.seed;
+    let mut budget = CopyBudget::new(txn, reply);
     let sources = request.keys.iter().zip(&request.weights);
     let mut sources: Vec<Source<'_>> = sources
         .map(|(key, weight)| Source {

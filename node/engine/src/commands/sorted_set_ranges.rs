@@ -114,7 +114,8 @@ pub(crate) fn zrangestore(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBu
     let [_, to, from, first, last, options @ ..] = args else { return Err(CommandError::Syntax) };
     let options = RangeOptions::parse(options, RangeCommand::Zrangestore)?;
     let spec = options.spec(first, last)?;
-    let (from, to) = (txn.key(from), txn.key(to));
+    let from = txn.key(from);
+    let to = txn.key(to);
     let mut budget = CopyBudget::new(txn, reply);
     txn.count_next_lookup();
     let members: Vec<(Vec<u8>, f64)> = match txn.sorted_set(&from)? {

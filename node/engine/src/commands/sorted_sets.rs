@@ -80,7 +80,9 @@ pub(crate) fn zadd(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> C
         txn.set_command_name("zincrby");
     }
     let key = txn.key(key);
-    let (mut added, mut updated, mut last) = (0, 0, None);
+    let mut added = 0;
+    let mut updated = 0;
+    let mut last = None;
     for [score, member] in pairs {
         let given = float(score)?;
         let old = score_of(txn, &key, member)?;

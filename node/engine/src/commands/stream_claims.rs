@@ -253,7 +253,9 @@ pub(crate) fn xautoclaim(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf
     let invalid = CommandError::Other("ERR Invalid min-idle-time argument for XAUTOCLAIM");
     let idle_ms_min = u64::try_from(int(idle).map_err(|_| invalid)?).unwrap_or(0);
     let start = interval_start(start)?;
-    let (mut count, mut only_ids, mut rest) = (AUTOCLAIM_COUNT_DEFAULT, false, options);
+    let mut count = AUTOCLAIM_COUNT_DEFAULT;
+    let mut only_ids = false;
+    let mut rest = options;
     loop {
         rest = match rest {
             [] => break,
@@ -277,7 +279,8 @@ pub(crate) fn xautoclaim(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf
     check_pending(txn, count.min(pending_count), (name, consumer))?;
     touch_consumer(txn, &key, name, consumer, false)?;
     let (stream, group) = group_of(txn, &key, name, "")?;
-    let (mut claimed, mut deleted) = (Vec::new(), Vec::new());
+    let mut claimed = Vec::new();
+    let mut deleted = Vec::new();
     let mut attempts = count.saturating_mul(ATTEMPTS_PER_CLAIM);
     let mut next = EntryId::MIN;
     for (id, pending) in group.pending.range(start, EntryId::MAX) {

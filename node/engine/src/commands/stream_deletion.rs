@@ -75,7 +75,8 @@ fn delete(
 fn parse<'a, 'b>(mut rest: Words<'a, 'b>) -> Result<(ReferencePolicy, Words<'a, 'b>), CommandError> {
     const BAD_COUNT: &str = "ERR Number of IDs must be a positive integer";
     const TOO_FEW: &str = "ERR The `numids` parameter must match the number of arguments";
-    let (mut references, mut ids): (_, Words<'a, 'b>) = (None, &[]);
+    let mut references = None;
+    let mut ids: Words<'a, 'b> = &[];
     loop {
         match rest {
             [] if !ids.is_empty() => return Ok((references.unwrap_or_default(), ids)),

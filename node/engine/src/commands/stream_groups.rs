@@ -64,7 +64,8 @@ pub(super) fn group_of<'t>(
     suffix: &'static str,
 ) -> Result<(&'t Stream, &'t Group), CommandError> {
     let missing = || {
-        let (key, name) = (text_of(key.bytes), text_of(name));
+        let key = text_of(key.bytes);
+        let name = text_of(name);
         CommandError::Formatted(format!("NOGROUP No such key '{key}' or consumer group '{name}'{suffix}"))
     };
     let stream = txn.stream(key)?.ok_or_else(missing)?;
@@ -102,14 +103,16 @@ pub(crate) fn xgroup(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
         reply_help("XGROUP", &XGROUP_HELP, reply);
         return Ok(());
     };
-    let (is_create, is_destroy) = (is(subcommand, "CREATE"), is(subcommand, "DESTROY"));
+    let is_create = is(subcommand, "CREATE");
+    let is_destroy = is(subcommand, "DESTROY");
     let options = match rest {
         [_, options @ ..] => GroupOptions::parse(options, is_create, args)?,
         [] => GroupOptions::default(),
     };
     let key = txn.key(key);
     let stream = txn.stream(&key)?;
-    let (exists, last_id) = (stream.is_some(), stream.map_or(EntryId::MIN, |stream| stream.last_id));
+    let exists = stream.is_some();
+    let last_id = stream.map_or(EntryId::MIN, |stream| stream.last_id);
     let group = stream.and_then(|stream| stream.group(name));
     if !exists && !options.create_stream {
         return Err(CommandError::Other(
@@ -118,7 +121,8 @@ pub(crate) fn xgroup(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
         ));
     }
     if group.is_none() && !is_create && !is_destroy {
-        let (key, name) = (text_of(key.bytes), text_of(name));
+        let key = text_of(key.bytes);
+        let name = text_of(name);
         return Err(CommandError::Formatted(format!("NOGROUP No such consumer group '{name}' for key name '{key}'")));
     }
     let has_group = group.is_some();
@@ -245,7 +249,8 @@ pub(crate) fn xreadgroup(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf
     let now = txn.now.0;
     // Buffer the reply, because the number of streams with entries is known only at the end: a stream may be named
     // twice.
-    let (mut served, mut streams) = (0, ReplyBuf::new(reply.protocol()));
+    let mut served = 0;
+    let mut streams = ReplyBuf::new(reply.protocol());
     streams.limit(reply.room());
     for (name, mode) in request.keys.iter().zip(modes) {
         let key = txn.key(name);
@@ -303,10 +308,12 @@ fn deliver(
 ) -> CommandResult {
     let now = txn.now.0;
     let (stream, group) = group_of(txn, key, name, "")?;
-    let (from, new_max) = (group.last_id.next(), request.count - claimed.len());
+    let from = group.last_id.next();
+    let new_max = request.count - claimed.len();
     let new_entries = || from.into_iter().flat_map(move |from| stream.range(from, EntryId::MAX)).take(new_max);
     let new_count = new_entries().count();
-    let (mut last_id, mut read) = (group.last_id, group.read);
+    let mut last_id = group.last_id;
+    let mut read = group.read;
     reply.array(claimed.len() + new_count);
     for (id, pending) in &claimed {
         let numbers = [now.saturating_sub(pending.delivered_ms), pending.deliveries];
@@ -413,7 +420,8 @@ pub(crate) fn xpending(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) 
         None => None,
         Some([from, to, count, consumer @ ..]) => {
             let count = usize::try_from(int(count)?).unwrap_or(0);
-            let (from, to) = (interval_start(from)?, interval_end(to)?);
+            let from = interval_start(from)?;
+            let to = interval_end(to)?;
             Some((u64::try_from(idle).unwrap_or(0), from, to, count, consumer.first()))
         }
         Some(_) => return Err(CommandError::Syntax),

@@ -42,7 +42,8 @@ pub(crate) fn xinfo(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> 
         [name, ..] => {
             let stream = txn.stream(&key)?.ok_or(CommandError::NoSuchKey)?;
             let missing = || {
-                let (key, name) = (text_of(key.bytes), text_of(name));
+                let key = text_of(key.bytes);
+                let name = text_of(name);
                 CommandError::Formatted(format!("NOGROUP No such consumer group '{name}' for key name '{key}'"))
             };
             reply_consumers(stream.group(name).ok_or_else(missing)?, now, reply);

@@ -36,7 +36,8 @@ pub(super) fn check_delivery<'a>(
         return Ok(());
     }
     let entry_bytes = |fields: Fields<'_>| fields.map(|word| word.text_len()).sum::<usize>();
-    let (overhead, mut bytes) = (pending_bytes(names), 0usize);
+    let overhead = pending_bytes(names);
+    let mut bytes = 0usize;
     for (key, mode) in streams {
         let Some(ValueRef::Stream(stream)) = txn.peek(&txn.key(key)).map(Entry::value) else { continue };
         let Some(group) = stream.group(group) else { continue };

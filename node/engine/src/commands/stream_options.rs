@@ -167,8 +167,12 @@ pub(super) struct AddOrTrim<'a, 'b> {
 
 impl<'a, 'b> AddOrTrim<'a, 'b> {
     pub(super) fn parse(mut rest: &'b [&'a [u8]], is_add: bool) -> Result<Self, CommandError> {
-        let (mut threshold, mut approximate, mut limit, mut create_stream) = (None, false, None, true);
-        let (mut id, mut references) = (NewId::Auto, None);
+        let mut threshold = None;
+        let mut approximate = false;
+        let mut limit = None;
+        let mut create_stream = true;
+        let mut id = NewId::Auto;
+        let mut references = None;
         while let [word, tail @ ..] = rest {
             let is_threshold = is(word, "MAXLEN") || is(word, "MINID");
             rest = match tail {

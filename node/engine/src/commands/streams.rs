@@ -88,7 +88,9 @@ pub(crate) fn xdel(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> C
 pub(crate) fn xsetid(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, key, last, options @ ..] = args else { return Err(CommandError::Syntax) };
     let last_id = id(last, 0)?;
-    let (mut added, mut deleted_max, mut rest) = (None, None, options);
+    let mut added = None;
+    let mut deleted_max = None;
+    let mut rest = options;
     loop {
         rest = match rest {
             [] => break,
@@ -126,7 +128,8 @@ pub(crate) fn xsetid(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
             "ERR The entries_added specified in XSETID is smaller than the target stream length",
         ));
     }
-    let (added, old_deleted_max) = (added.unwrap_or(stream.added), stream.deleted_max);
+    let added = added.unwrap_or(stream.added);
+    let old_deleted_max = stream.deleted_max;
     let deleted_max = deleted_max.filter(|deleted| *deleted != EntryId::MIN).unwrap_or(old_deleted_max);
     change(txn, &key, StreamChange::Meta { last_id, added, deleted_max });
     reply.ok();
@@ -144,8 +147,10 @@ pub(crate) fn xrevrange(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf)
 fn range(txn: &mut Txn<'_>, args: &[&[u8]], reverse: bool, reply: &mut ReplyBuf) -> CommandResult {
     let [_, key, first, last, options @ ..] = args else { return Err(CommandError::Syntax) };
     let (from, to) = if reverse { (last, first) } else { (first, last) };
-    let (from, to) = (interval_start(from)?, interval_end(to)?);
-    let (mut count, mut rest) = (usize::MAX, options);
+    let from = interval_start(from)?;
+    let to = interval_end(to)?;
+    let mut count = usize::MAX;
+    let mut rest = options;
     loop {
         rest = match rest {
             [] => break,
@@ -191,7 +196,10 @@ pub(super) struct ReadRequest<'a, 'b> {
 
 impl<'a, 'b> ReadRequest<'a, 'b> {
     pub(super) fn parse(args: &'b [&'a [u8]], is_xreadgroup: bool) -> Result<Self, CommandError> {
-        let (mut count, mut block, mut group, mut noack) = (usize::MAX, None, None, false);
+        let mut count = usize::MAX;
+        let mut block = None;
+        let mut group = None;
+        let mut noack = false;
         let mut rest = args.get(1..).unwrap_or_default();
         let mut claim_idle_ms = None;
         let streams = loop {

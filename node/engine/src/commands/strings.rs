@@ -289,7 +289,8 @@ pub(crate) fn setrange(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) 
 
 pub(crate) fn getrange(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, key, start, end] = args else { return Err(CommandError::Syntax) };
-    let (start, end) = (int(start)?, int(end)?);
+    let start = int(start)?;
+    let end = int(end)?;
     let key = txn.key(key);
     let Some(entry) = txn.entry(&key) else {
         reply.bulk(b"");

@@ -66,7 +66,8 @@ impl Engine {
 impl Txn<'_> {
     #[inline]
     fn is_same_at_all_copies(&self, name: &[u8], shows_marks: bool) -> bool {
-        let (key, soon) = (self.key(name), UnixMs(self.now.0.saturating_add(CLOCK_SKEW_MS_MAX)));
+        let key = self.key(name);
+        let soon = UnixMs(self.now.0.saturating_add(CLOCK_SKEW_MS_MAX));
         let lane = self.lane(&key);
         if !shows_marks && !lane.may_have_expired(soon) {
             return true;

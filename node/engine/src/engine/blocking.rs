@@ -138,8 +138,11 @@ impl Waiter {
         wake: impl Fn() + Send + Sync + 'static,
         is_permitted: impl Fn(&[&[u8]]) -> bool + Send + Sync + 'static,
     ) -> Arc<Self> {
-        let (args, state) = (args.iter().map(|arg| arg.to_vec()).collect(), Mutex::new(State::New));
-        let (wake, is_permitted, is_refused) = (Box::new(wake), Box::new(is_permitted), AtomicBool::new(false));
+        let args = args.iter().map(|arg| arg.to_vec()).collect();
+        let state = Mutex::new(State::New);
+        let wake = Box::new(wake);
+        let is_permitted = Box::new(is_permitted);
+        let is_refused = AtomicBool::new(false);
         Arc::new(Self { spec, args, db, protocol, state, arrival: OnceLock::new(), wake, is_permitted, is_refused })
     }
 
@@ -346,7 +349,8 @@ impl Engine {
                     self.serve(&mut txn, &waiter);
                 }
                 // The request may have moved data to another key (BLMOVE) that other requests wait for.
-                let (more, appended) = (self.serve_waiters(&mut txn), txn.appended);
+                let more = self.serve_waiters(&mut txn);
+                let appended = txn.appended;
                 drop(txn);
                 if appended {
                     self.log.notify();
@@ -378,7 +382,8 @@ impl Engine {
         if !matches!(*state, State::Waiting(_)) {
             return;
         }
-        let (args, mut reply) = (waiter.args(), ReplyBuf::new(waiter.protocol));
+        let args = waiter.args();
+        let mut reply = ReplyBuf::new(waiter.protocol);
         if waiter.is_refused() || !(waiter.is_permitted)(&args) {
             waiter.is_refused.store(true, Ordering::Release);
             drop(state);

@@ -258,7 +258,8 @@ impl Engine {
             room if limit > 0 && reserved > room => scaled(bytes_max, room, reserved),
             _ => u128::from(bytes_max),
         };
-        let (limit, configured) = (self.limits.maxmemory_bytes(), self.limits.configured_bytes.load(Ordering::Relaxed));
+        let limit = self.limits.maxmemory_bytes();
+        let configured = self.limits.configured_bytes.load(Ordering::Relaxed);
         let mut share = share_of(limit);
         if limit != configured {
             // The container is short of memory. Buckets give up only the missing amount, and may keep using memory that
@@ -277,7 +278,8 @@ impl Engine {
         args: &[&[u8]],
         written_key: Option<&[u8]>,
     ) -> Result<(), CommandError> {
-        let (db, bytes) = (txn.db, stored_bytes(args));
+        let db = txn.db;
+        let bytes = stored_bytes(args);
         self.check_fits(db, bytes)?;
         txn.check_hard_limit(bytes)
             .or_else(|_| txn.check_hard_limit(bytes.saturating_sub(txn.overwritten_bytes(args))))?;
@@ -322,7 +324,8 @@ impl Engine {
     /// Evicts at most `budget` keys of a bucket while it exceeds its share. Returns how many were evicted.
     fn evict_from_bucket(&self, txn: &mut Txn<'_>, db: Database, protected: Option<&Key<'_>>, budget: usize) -> usize {
         let evicts = |_: &usize| {
-            let (bytes, bytes_max) = (self.shared.tallies.bytes(db), self.effective_share(db));
+            let bytes = self.shared.tallies.bytes(db);
+            let bytes_max = self.effective_share(db);
             let is_urgent = bytes > bytes_max.saturating_add(bytes_max / OVERSHOOT_DIVISOR);
             (1..bytes).contains(&bytes_max)
                 && !self.buckets.rejects_when_full(db)

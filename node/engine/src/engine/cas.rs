@@ -59,7 +59,8 @@ impl Txn<'_> {
 
     /// Like [`Txn::token_cas`], but issues a token if the key has none. That token does not delay any client's refill.
     pub(crate) fn ensure_token_cas(&mut self, key: &Key<'_>, kind: ItemKind) -> u64 {
-        let (engine, now) = (self.engine, self.now);
+        let engine = self.engine;
+        let now = self.now;
         if self.tokens(key).first(key).is_none() {
             // The token's exclusive period ends slightly in the past, because other threads may have read the clock
             // earlier than this one.

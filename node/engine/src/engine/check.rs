@@ -86,7 +86,8 @@ impl Engine {
     pub fn probe(&self, from: &CheckCursor, bytes_max: usize) -> Option<Probe> {
         let lane = self.lanes.try_lock((from.first_lane + from.lanes_done) % LANE_COUNT)?;
         // While the lane is locked, its data reflects all of its records up to the log's end.
-        let (at, bytes_max) = (self.log().end().seq, bytes_max.clamp(1, PROBE_BYTES_MAX));
+        let at = self.log().end().seq;
+        let bytes_max = bytes_max.clamp(1, PROBE_BYTES_MAX);
         let mut probe = Probe { at, items: Vec::new(), data_bytes: 0, next: from.clone(), budget_bytes: bytes_max };
         let mut count_budget = COUNTED_ENTRIES_MAX;
         while let Some(slot) = slot_at(lane.number, probe.next.slot_index) {
@@ -208,9 +209,11 @@ fn probe_parts(seed: Seed, entry: &Entry, probe: &mut Probe) -> bool {
 }
 
 fn decode<'a>(seed: Seed, mut items: &'a [u8]) -> Option<Vec<ExpectedItem<'a>>> {
-    let (mut decoded, mut key) = (Vec::new(), None);
+    let mut decoded = Vec::new();
+    let mut key = None;
     while !items.is_empty() {
-        let (item, digest) = (Item::take(&mut items)?, take_u64(&mut items)?);
+        let item = Item::take(&mut items)?;
+        let digest = take_u64(&mut items)?;
         let slot = match item {
             Item::KeyCount(slot) => slot,
             Item::WholeKey(db, name) | Item::KeyHeader(db, name) => key.insert(Key::new(seed, db, name)).slot,
@@ -223,7 +226,8 @@ fn decode<'a>(seed: Seed, mut items: &'a [u8]) -> Option<Vec<ExpectedItem<'a>>> 
 
 /// The items are in the primary's hash order, so without prefetching each lookup here would miss the CPU cache.
 fn prefetch_expected(seed: Seed, lane: &Lane, batch: &[ExpectedItem<'_>]) {
-    let (mut keys, mut elements) = (Vec::new(), Vec::new());
+    let mut keys = Vec::new();
+    let mut elements = Vec::new();
     for expected in batch {
         match (expected.item, expected.key) {
             (Item::WholeKey(..), Some(key)) => keys.push(key),

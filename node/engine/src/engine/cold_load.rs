@@ -79,7 +79,8 @@ impl Txn<'_> {
         queued: &[TxnCommand<'_>],
         writes: bool,
     ) -> Result<ColdStubs, CommandError> {
-        let (mut db, mut keys) = (self.db, Vec::new());
+        let mut db = self.db;
+        let mut keys = Vec::new();
         for TxnCommand { spec, args } in queued {
             if let ("select", [_, number]) = (spec.name, args) {
                 db = self.engine.select(db, number).unwrap_or(db);
@@ -150,7 +151,9 @@ impl Txn<'_> {
             return;
         }
         let memory = self.engine.memory_use();
-        let (now, has_spare, is_full) = (self.now, memory.has_memory_to_spare(), memory.is_over_maxmemory());
+        let now = self.now;
+        let has_spare = memory.has_memory_to_spare();
+        let is_full = memory.is_over_maxmemory();
         for (slot, hash, mut stub) in stubs.entries {
             let since_s = stub.cold_mut().and_then(|cold| cold.record_read(now));
             let stays = has_spare || !is_full && since_s.is_some_and(|since_s| since_s <= REREAD_WINDOW_S);
@@ -162,7 +165,8 @@ impl Txn<'_> {
 
     /// Defers the request while memory is full and the disk tier is about to free some.
     pub(super) fn defer_if_full(&self) -> CommandResult {
-        let (engine, fetches) = (self.engine, self.fetches_if_deferrable());
+        let engine = self.engine;
+        let fetches = self.fetches_if_deferrable();
         let memory = engine.memory_use();
         let tier = engine.tier.get().filter(|tier| memory.is_over_maxmemory() && tier.can_free_memory(memory.used));
         let Some((tier, fetches)) = tier.zip(fetches) else { return Ok(()) };
@@ -216,7 +220,8 @@ impl Engine {
 
     pub(super) fn read_ahead_of<'a>(&self, contents: impl Iterator<Item = &'a [u8]>) -> Option<ReadAhead<'_>> {
         let tier = self.tier.get().filter(|_| self.shared.cold.values.load(Ordering::Relaxed) > 0)?;
-        let (mut ahead, mut last) = (ReadAhead { engine: self, fetches: Fetches::default(), keys: Vec::new() }, None);
+        let mut ahead = ReadAhead { engine: self, fetches: Fetches::default(), keys: Vec::new() };
+        let mut last = None;
         let mut budget = READ_AHEAD_BYTES_MAX;
         for effect in contents.flat_map(record::effects) {
             let ((db, name), needs_value) = match effect {

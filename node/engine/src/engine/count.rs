@@ -106,7 +106,8 @@ impl Engine {
 
     /// An estimate of the mean TTL of a database's keys that have an expiry. 0 if the sample has no such key.
     pub fn mean_ttl_ms(&self, db: Database, now: UnixMs) -> u64 {
-        let (mut sum_ms, mut count) = (0u128, 0);
+        let mut sum_ms = 0u128;
+        let mut count = 0;
         for (number, _) in self.counts_by_lane(db).filter(|(_, counts)| counts.volatile > 0) {
             let Ok(lane) = self.lanes.lock_unless_busy(number) else { continue };
             for at in lane.some_expiries(db, self.slots.own_in(number), SAMPLES_PER_LANE).filter(|at| *at > now) {
@@ -151,7 +152,8 @@ impl Engine {
 
     /// Like [`Self::published_counts`], for all lanes.
     fn published_total(&self, db: Database) -> Option<Total> {
-        let (counts, mut total) = (self.lanes.published_counts(), Total::default());
+        let counts = self.lanes.published_counts();
+        let mut total = Total::default();
         if !counts.was_never_used(db) {
             let add = |_, KeyCounts { keys, volatile }| {
                 total.keys += u64::from(keys);
@@ -174,7 +176,8 @@ impl Engine {
 impl Txn<'_> {
     /// How many keys the selected database has in the owned slots of each lane.
     pub(crate) fn keys_by_lane(&mut self) -> Result<[u32; LANE_COUNT], CommandError> {
-        let (engine, db) = (self.engine, self.db);
+        let engine = self.engine;
+        let db = self.db;
         let reads_published = self.may_read_published();
         let mut counts = [0; LANE_COUNT];
         let store = |number, of_lane: KeyCounts| counts.get_mut(number).into_iter().for_each(|it| *it = of_lane.keys);

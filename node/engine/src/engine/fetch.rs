@@ -146,7 +146,8 @@ impl Fetches {
         (state.pending, state.bytes) = (state.pending + 1, state.bytes + locator.len as usize);
         let is_async = is_urgent && state.waker.is_some();
         drop(state);
-        let (group, payload) = (Arc::downgrade(&self.0), Vec::with_capacity(locator.len as usize));
+        let group = Arc::downgrade(&self.0);
+        let payload = Vec::with_capacity(locator.len as usize);
         store.fetch(Fetch { locator: locator.clone(), is_urgent, is_async, group, payload, is_read: false });
         false
     }

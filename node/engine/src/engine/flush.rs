@@ -12,7 +12,9 @@ impl Txn<'_> {
     /// bucket's databases. Every lane that can have such keys must be held. Keys of other slots are left alone: they
     /// are either being imported, or stale data that is removed separately.
     pub(crate) fn flush(&mut self, db: Option<Database>) {
-        let (engine, now, bucket) = (self.engine, self.now, Some(self.db).filter(|own| is_bucket(*own)));
+        let engine = self.engine;
+        let now = self.now;
+        let bucket = Some(self.db).filter(|own| is_bucket(*own));
         if engine.notifier.is_on() {
             self.unreported.push(&KeyChange::all_keys(db.or(bucket), Cause::Command(self.command)));
         }
@@ -23,7 +25,8 @@ impl Txn<'_> {
         flushed.iter().flatten().for_each(|db| self.log_flush(*db));
         flushed.iter().for_each(|db| engine.hit_curves.record_flush(*db));
         engine.compression.record_flush(db.or(bucket));
-        let (mut own, mut has_foreign_keys) = ([LaneSlots::NONE; LANE_COUNT], self.held().count() < LANE_COUNT);
+        let mut own = [LaneSlots::NONE; LANE_COUNT];
+        let mut has_foreign_keys = self.held().count() < LANE_COUNT;
         for lane in self.all_held_mut() {
             let Some(owned) = own.get_mut(lane.number) else { continue };
             *owned = engine.slots.own_in(lane.number);

@@ -158,7 +158,8 @@ impl Txn<'_> {
         // Count the write as a use. Otherwise the disk tier, and later eviction, would choose the most often written
         // keys.
         if let Some(name) = spec.keys_of(args).ok().and_then(|mut keys| keys.next()) {
-            let (key, clock) = (self.key(name), self.clock);
+            let key = self.key(name);
+            let clock = self.clock;
             self.lane_mut(&key).read(&key, clock);
         }
         Ok(())

@@ -251,13 +251,15 @@ impl Estimator {
     }
 
     fn with_params(&mut self, now: UnixMs) -> impl Iterator<Item = (&mut Miniature, ReplayParams)> {
-        let (bytes, policy) = (self.pool.capacity_bytes as f64 * self.rate(), self.pool.policy);
+        let bytes = self.pool.capacity_bytes as f64 * self.rate();
+        let policy = self.pool.policy;
         let factors = std::iter::once(1.0).chain(HitCurve::MEMORY_FACTORS);
         self.miniatures.iter_mut().zip(factors.map(move |factor| ReplayParams::new(bytes, factor, policy, now)))
     }
 
     fn look_up(&mut self, key: &Key<'_>, found: Option<&Entry>, now: UnixMs) {
-        let (mut hits, weight) = ([0.0; 4], 1.0 / self.rate());
+        let mut hits = [0.0; 4];
+        let weight = 1.0 / self.rate();
         for ((miniature, params), hit) in self.with_params(now).zip(&mut hits) {
             *hit = if miniature.look_up(key, found, params) { weight } else { 0.0 };
         }

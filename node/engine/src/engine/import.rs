@@ -129,7 +129,8 @@ impl Engine {
     /// # Errors
     /// As for [`import_chunk`](Self::import_chunk).
     pub fn import_log(&self, import: &Import, batch: &Batch, permit: Permit<'_>) -> Result<Option<Seq>, BadRecord> {
-        let (mut rest, mut contents) = (&batch.bytes[..], Vec::new());
+        let mut rest = &batch.bytes[..];
+        let mut contents = Vec::new();
         while let Some((content, tail)) = record::split_frame(rest) {
             if !content.is_empty() {
                 contents.push(content);

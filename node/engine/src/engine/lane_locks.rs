@@ -201,7 +201,8 @@ impl<'e> LaneGuard<'e> {
     /// Adds the lane's change in size so far to the engine's memory usage.
     pub(super) fn sync_used_bytes(&mut self) {
         let used_bytes = self.guard.used_bytes();
-        let (before, after) = (self.used_bytes_before as u64, used_bytes as u64);
+        let before = self.used_bytes_before as u64;
+        let after = used_bytes as u64;
         if after > before {
             self.totals.used_bytes.fetch_add(after - before, Ordering::Relaxed);
         } else if after < before {

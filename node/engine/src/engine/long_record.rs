@@ -129,7 +129,8 @@ impl Engine {
 
 /// The encoded size of the changes that recreate an entry under the key `to`.
 fn description_bytes(entry: &Entry, to: &Key<'_>) -> usize {
-    let (mut scratch, mut bytes) = (RecordWriter::default(), 0);
+    let mut scratch = RecordWriter::default();
+    let mut bytes = 0;
     entry.describe(|change: Change<'_>| {
         scratch.push(&Effect::Keyed { db: to.db, key: to.bytes, change });
         if scratch.len() > 64 << 10 {

@@ -53,7 +53,8 @@ impl Engine {
         if self.expiry_cycle.is_paused.load(Ordering::Relaxed) {
             return 0;
         }
-        let (mut left, mut deleted) = (budget, 0);
+        let mut left = budget;
+        let mut deleted = 0;
         for _ in 0..LANE_COUNT {
             if left == 0 {
                 break;
@@ -189,7 +190,8 @@ impl Engine {
                 lane.last_seq = record.finish(|framed| self.log.append(permit, framed));
             }
             if self.notifier.is_on() && !fields.is_empty() {
-                let (event, is_deleted) = (KeyEvent::Remove { at_start: false }, lane.entry(&key).is_none());
+                let event = KeyEvent::Remove { at_start: false };
+                let is_deleted = lane.entry(&key).is_none();
                 let change = KeyChange { db: *db, key: Some(name), cause: Cause::Expired, event, is_deleted };
                 self.notifier.notify_one(change, lane.last_seq);
             }

@@ -93,7 +93,8 @@ impl Unreported {
     #[cold]
     pub(super) fn push_miss(&self, key: &Key<'_>, command: &'static str, is_standalone: bool) {
         if is_standalone || self.bytes() < MISS_BYTES_MAX {
-            let (cause, event) = (Cause::Command(command), KeyEvent::Miss);
+            let cause = Cause::Command(command);
+            let event = KeyEvent::Miss;
             self.push(&KeyChange { db: key.db, key: Some(key.bytes), cause, event, is_deleted: true });
         }
     }

@@ -60,7 +60,8 @@ impl Engine {
         if !self.should_prefetch() {
             return None;
         }
-        let (mut batch, mut count) = ([(PLACEHOLDER, ()); PREFETCH_MAX], 0);
+        let mut batch = [(PLACEHOLDER, ()); PREFETCH_MAX];
+        let mut count = 0;
         for (item, key) in batch.iter_mut().zip(keys) {
             (*item, count) = ((key, ()), count + 1);
             if let Some(tables) = self.lanes.table_addrs.get(lane_of(key.slot)) {
@@ -90,7 +91,8 @@ impl Engine {
     }
 
     fn prefetch_elements<'a>(&self, elements: impl Iterator<Item = (KeyLocation, &'a [u8])>) {
-        let (mut batch, mut count) = ([(PLACEHOLDER, 0); PREFETCH_MAX], 0);
+        let mut batch = [(PLACEHOLDER, 0); PREFETCH_MAX];
+        let mut count = 0;
         let elements = elements.filter(|(_, element)| element.len() <= ELEMENT_BYTES_MAX);
         for (item, (key, element)) in batch.iter_mut().zip(elements) {
             (*item, count) = ((key, self.seed.hash(element)), count + 1);

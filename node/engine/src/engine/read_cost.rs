@@ -101,7 +101,8 @@ fn elements_max(spec: &CommandSpec, args: &[&[u8]]) -> Option<u64> {
     let is_by_index = || option(b"byscore").or(option(b"bylex")).is_none();
     match spec.name {
         "getrange" | "lrange" | "substr" | "zrange" | "zrevrange" if is_by_index() => {
-            let (start, stop) = (number(2)?, number(3)?);
+            let start = number(2)?;
+            let stop = number(3)?;
             ((start < 0) == (stop < 0)).then(|| stop.abs_diff(start).saturating_add(1))
         }
         "zrange" | "zrangebylex" | "zrangebyscore" | "zrevrangebylex" | "zrevrangebyscore" => {

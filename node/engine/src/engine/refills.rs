@@ -130,7 +130,8 @@ impl Engine {
         if !self.refills.needs_cycle.swap(false, Ordering::Relaxed) {
             return;
         }
-        let (mut due, mut needs_another) = (Vec::new(), false);
+        let mut due = Vec::new();
+        let mut needs_another = false;
         for number in 0..LANE_COUNT {
             let Ok(mut lane) = self.lanes.lock_unless_busy(number) else {
                 needs_another = true;

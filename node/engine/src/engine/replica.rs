@@ -31,7 +31,8 @@ impl Engine {
     /// while the log's end has not moved, so the replica needs a full sync.
     pub fn apply(&self, batch: &Batch) -> Result<(), BadRecord> {
         let Batch { first, last, ref bytes, .. } = *batch;
-        let (mut rest, mut found) = (&bytes[..], 0);
+        let mut rest = &bytes[..];
+        let mut found = 0;
         while let Some((_, tail)) = record::split_frame(rest) {
             (rest, found) = (tail, found + 1);
         }
@@ -44,7 +45,8 @@ impl Engine {
         self.between_batches(|| {
             let frames = std::iter::successors(record::split_frame(bytes), |(_, tail)| record::split_frame(tail));
             let mut records = frames.map(|(content, _)| (content, self.first_key(content)));
-            let (mut group, mut seq) = (Vec::with_capacity(PREFETCH_MAX.min(found as usize)), first);
+            let mut group = Vec::with_capacity(PREFETCH_MAX.min(found as usize));
+            let mut seq = first;
             while seq <= last {
                 group.extend(records.by_ref().take(PREFETCH_MAX));
                 if group.len() > 1 {
@@ -150,7 +152,9 @@ impl Engine {
             let same = previous.filter(|previous| std::ptr::eq(previous.bytes, key));
             *previous.insert(same.unwrap_or_else(|| Key::new(self.seed, db, key)))
         };
-        let (mut effects, mut has_deferred, mut growth) = (record::effects(content), false, Growth::default());
+        let mut effects = record::effects(content);
+        let mut has_deferred = false;
+        let mut growth = Growth::default();
         for number in 0_usize.. {
             let Some(effect) = (!effects.is_done()).then(|| effects.next()).flatten() else { break };
             if std::mem::take(&mut has_deferred) {
@@ -235,7 +239,9 @@ impl Engine {
                     }
                     if let Some(after) = reported_after.filter(|_| change.is_observable()) {
                         let is_deleted = lane.entry(&key).is_none();
-                        let (db, key, event) = (key.db, Some(key.bytes), KeyEvent::of(&change));
+                        let db = key.db;
+                        let key = Some(key.bytes);
+                        let event = KeyEvent::of(&change);
                         self.notifier
                             .notify_one(KeyChange { db, key, cause: Cause::Primary, event, is_deleted }, after);
                     }
@@ -304,7 +310,8 @@ fn lanes_in_range<'l, 'e>(
 /// The lanes that a record's effects touch, in ascending order. Fails if the record does not decode, so that none of it
 /// is applied.
 pub(super) fn lanes_of(content: &[u8]) -> Result<Lanes, BadRecord> {
-    let (mut numbers, mut last) = (Vec::new(), None);
+    let mut numbers = Vec::new();
+    let mut last = None;
     let mut previous: &[u8] = &[];
     for effect in record::effects(content) {
         let number = match effect? {

@@ -23,7 +23,8 @@ pub(super) struct Savepoint {
 impl Txn<'_> {
     pub(super) fn set_savepoint(&mut self) {
         let record_len = self.first.as_ref().map_or(0, |lane| lane.record.len());
-        let (footprint_bytes, data_bytes) = (self.footprint_bytes(), self.held_data_bytes());
+        let footprint_bytes = self.footprint_bytes();
+        let data_bytes = self.held_data_bytes();
         let unreported_len = self.unreported.len();
         let savepoint = Savepoint { record_len, unreported_len, footprint_bytes, data_bytes, ..Savepoint::default() };
         self.savepoint = Some(Box::new(savepoint));

@@ -251,7 +251,8 @@ impl ScriptTxn<'_, '_> {
     /// `NotPermitted` instead of waiting.
     pub fn suspend(&mut self) {
         self.lock_free_lanes();
-        let (engine, txn) = (self.engine, &*self.txn);
+        let engine = self.engine;
+        let txn = &*self.txn;
         self.suspension.get_or_insert_with(|| SuspendGuard::begin(engine, txn.held_numbers()));
     }
 
@@ -334,7 +335,8 @@ impl ScriptTxn<'_, '_> {
                 named => named.unwrap_or_else(|_| Lanes::all()),
             });
         }
-        let (mut lanes, mut first) = (None, None);
+        let mut lanes = None;
+        let mut first = None;
         let db = self.txn.db;
         for slot in keys.map(|key| db.slot_of(key)) {
             let script_slot = *self.slot.get_or_insert(slot);

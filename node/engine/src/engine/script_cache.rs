@@ -265,7 +265,8 @@ impl Engine {
         id: &ScriptId,
         body: &[u8],
     ) -> Result<(), &'static str> {
-        let (caches, bytes) = (&self.script_caches, body.len() + BODY_OVERHEAD_BYTES);
+        let caches = &self.script_caches;
+        let bytes = body.len() + BODY_OVERHEAD_BYTES;
         if caches.read(bucket, |cache| cache.is_loaded(id)) {
             Ok(())
         } else if bucket.is_none() {
@@ -315,7 +316,8 @@ impl Engine {
     /// Whether a body fits into the budget that all buckets share: the full caches of many buckets would not fit into a
     /// small member.
     fn can_cache(&self, bucket: Option<BucketId>, body: &[u8]) -> bool {
-        let (limit, used) = (self.limits.maxmemory_bytes(), self.script_caches.bucket_bytes.load(Ordering::Relaxed));
+        let limit = self.limits.maxmemory_bytes();
+        let used = self.script_caches.bucket_bytes.load(Ordering::Relaxed);
         bucket.is_none() || limit == 0 || used + body.len() as u64 <= limit / CODE_DIVISOR
     }
 }

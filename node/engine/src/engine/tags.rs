@@ -36,7 +36,8 @@ impl Engine {
     /// with that tag. Its cost does not depend on the number of keys. Not permitted unless all of the slots are served
     /// and there is room to record the flush.
     pub fn flush_tag(&self, slots: &[SlotRange], tag: Tag, ctx: &Ctx<'_>) -> ExecOutcome {
-        let (flushed, flushes_max) = (&self.shared.flushed_tags, self.limits.flushes_max());
+        let flushed = &self.shared.flushed_tags;
+        let flushes_max = self.limits.flushes_max();
         if flushed.len() >= flushes_max && flushed.len_of_db(ctx.db) > flushes_max / DATABASE_DIVISOR {
             return ExecOutcome::NotPermitted;
         }

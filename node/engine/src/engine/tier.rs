@@ -277,8 +277,10 @@ impl Engine {
     pub fn choose_outgoing(&self, bytes: usize, now: UnixMs, mut between: impl FnMut()) -> OffloadBatch {
         let Some(tier) = self.tier.get() else { return OffloadBatch::default() };
         let bytes_min = tier.config.value_bytes_min;
-        let (mut candidates, mut candidate_bytes, mut totals, mut was_busy) =
-            (Vec::<TierCandidate>::new(), 0, SampleTotals::default(), false);
+        let mut candidates = Vec::<TierCandidate>::new();
+        let mut candidate_bytes = 0;
+        let mut totals = SampleTotals::default();
+        let mut was_busy = false;
         let mut sampler = tier.sampler.lock().unwrap_or_else(PoisonError::into_inner);
         let pool = Pool { db: Database::ZERO, is_volatile: false };
         for samples in 1.. {

@@ -70,7 +70,8 @@ pub struct QueuedScript<'t, 'e> {
 impl QueuedScript<'_, '_> {
     /// Runs a script. The transaction holds all lanes, or the one lane of its bucket, or lane 0.
     pub fn run(self, call: &ScriptCall<'_>, script: ScriptFn<'_>, reply: &mut ReplyBuf) {
-        let (start, db) = (reply.len(), self.txn.db);
+        let start = reply.len();
+        let db = self.txn.db;
         let locking = match db.slot() {
             Some(_) => Locking::Fixed,
             None if self.txn.held().count() == LANE_COUNT => Locking::All,

@@ -112,7 +112,8 @@ impl Engine {
         lanes: &mut [LaneGuard<'_>],
         reported_after: Option<Seq>,
     ) -> Result<(), BadRecord> {
-        let (now, [from, to]) = (self.now(), [from, to].map(|(db, name)| Key::new(self.seed, db, name)));
+        let now = self.now();
+        let [from, to] = [from, to].map(|(db, name)| Key::new(self.seed, db, name));
         let source = lane_for_key(lanes, &from)?;
         // The disk tier finds a cold value's entry by the hash of its key, so a cold value cannot change its key.
         self.load_while_applying(source, &from, now)?;
@@ -130,7 +131,8 @@ impl Engine {
         if let Some(after) = reported_after {
             let deleted = (!is_copy).then_some((from, Change::Del));
             for (Key { db, bytes, .. }, change) in deleted.into_iter().chain([(to, REPLACED)]) {
-                let (event, is_deleted) = (KeyEvent::of(&change), change == Change::Del);
+                let event = KeyEvent::of(&change);
+                let is_deleted = change == Change::Del;
                 self.notifier
                     .notify_one(KeyChange { db, key: Some(bytes), cause: Cause::Primary, event, is_deleted }, after);
             }

@@ -226,7 +226,8 @@ impl<'e> Txn<'e> {
         elements: impl IntoIterator<Item = T>,
         change_of: impl Fn(&T) -> Change<'_>,
     ) {
-        let (mut elements, now) = (elements.into_iter().peekable(), self.clock);
+        let mut elements = elements.into_iter().peekable();
+        let now = self.clock;
         // The first change creates the key and notifies clients. A rollback needs the inverse of each change.
         let one_by_one = if self.savepoint.is_some() { usize::MAX } else { 1 };
         elements.by_ref().take(one_by_one).for_each(|element| self.apply(key, &change_of(&element)));
@@ -249,7 +250,9 @@ impl<'e> Txn<'e> {
         if lane.may_have_expired(now) && lane.entry(key).is_some_and(|entry| entry.is_expired(now)) {
             self.engine.removals.expired.fetch_add(1, Ordering::Relaxed);
             if self.engine.notifier.is_on() {
-                let (db, cause, event) = (key.db, Cause::Expired, KeyEvent::Del);
+                let db = key.db;
+                let cause = Cause::Expired;
+                let event = KeyEvent::Del;
                 self.unreported.push(&KeyChange { db, key: Some(key.bytes), cause, event, is_deleted: true });
             }
             if !change.is_put() {
@@ -377,7 +380,10 @@ impl<'e> Txn<'e> {
         number: usize,
         write: impl FnOnce(&mut LaneGuard<'e>, &dyn Fn() -> Option<WritePermit>) -> T,
     ) -> Option<T> {
-        let (engine, gate, granted, may_wait) = (self.engine, self.permit, self.write_permit, !self.holds_lanes());
+        let engine = self.engine;
+        let gate = self.permit;
+        let granted = self.write_permit;
+        let may_wait = !self.holds_lanes();
         if let Some(lane) = self.held_mut(number) {
             return Some(write(lane, &|| granted));
         }
@@ -542,7 +548,9 @@ impl<'e> Txn<'e> {
         if self.savepoint.is_some() {
             self.log_undo(key, change);
         }
-        let (engine, now, touches) = (self.engine, self.clock, self.touches);
+        let engine = self.engine;
+        let now = self.clock;
+        let touches = self.touches;
         let lane = self.lane_mut(key);
         lane.void_tokens(key);
         let saved_usage = if touches { None } else { lane.entry(key).map(Entry::usage) };

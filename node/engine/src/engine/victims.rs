@@ -115,7 +115,8 @@ impl Engine {
         // If another thread holds the queue, an ordinary write leaves eviction to later writes. Urgent and background
         // evictions wait.
         let must_wait = request.is_urgent || !txn.holds_lanes();
-        let (mut samples, mut requeues) = (0, 0);
+        let mut samples = 0;
+        let mut requeues = 0;
         loop {
             let Some(mut queue) = self.buckets.victims(request.db).lock(must_wait) else { return false };
             if queue.victims.is_empty() || queue.rules != Some(rules) || txn.now >= queue.valid_until {
@@ -131,7 +132,8 @@ impl Engine {
                 None => return false,
             };
             drop(queue);
-            let (may_requeue, now) = (rules.policy == Eviction::AllKeysS3Fifo && requeues < REQUEUES_MAX, txn.now);
+            let may_requeue = rules.policy == Eviction::AllKeysS3Fifo && requeues < REQUEUES_MAX;
+            let now = txn.now;
             let outcome = txn.write_in_lane(victim.lane.into(), |lane, permit| {
                 let served = self.slots.served_in(lane.number);
                 let Some(slot) = victim.at.slot(lane.number).filter(|slot| served.contains(*slot)) else {
@@ -144,7 +146,8 @@ impl Engine {
                 let Some(entry) = lane.find_victim(rules.policy, victim.at, is_victim) else {
                     return EvictOutcome::Skipped;
                 };
-                let (db, name) = (entry.db(), Box::<[u8]>::from(entry.key()));
+                let db = entry.db();
+                let name = Box::<[u8]>::from(entry.key());
                 let Some(permit) = permit() else { return EvictOutcome::NotPermitted };
                 self.remove_victim(permit, lane, &Key::in_slot(self.seed, db, slot, &name), may_requeue, now)
             });
@@ -219,7 +222,8 @@ impl Engine {
         skipped: usize,
     ) -> Sample {
         let pool = Pool { db: request.db, is_volatile: policy.is_volatile() };
-        let (mut keys, mut rng) = (Vec::with_capacity(SAMPLE_KEYS + LANE_COUNT), Rng::new(self.random()));
+        let mut keys = Vec::with_capacity(SAMPLE_KEYS + LANE_COUNT);
+        let mut rng = Rng::new(self.random());
         let mut next_expiry = UnixMs(u64::MAX);
         let mut is_busy = |number: &usize| {
             let held = txn.held_lane(*number);
@@ -228,8 +232,8 @@ impl Engine {
             next_expiry = next_expiry.min(lane.next_expiry());
             sampler.sample(lane, (pool, self.slots.served_in(*number)), skipped, |at, entry| {
                 if !request.protects(entry) {
-                    let (rank, is_protected) =
-                        (lane.rank(policy, entry, txn.now), protects_cold && entry.cold().is_some());
+                    let rank = lane.rank(policy, entry, txn.now);
+                    let is_protected = protects_cold && entry.cold().is_some();
                     keys.push(Victim { rank, tiebreak: rng.next() as u16, lane: *number as u16, is_protected, at });
                 }
             });

@@ -87,7 +87,8 @@ mod tests {
 
     #[test]
     fn nearby_changes_form_one_range() {
-        let (before, mut after) = ([7; 300], [7; 300]);
+        let before = [7; 300];
+        let mut after = [7; 300];
         [120, 129, 139, 299].into_iter().for_each(|at| after[at] = 1);
         let expected = [(120, &after[120..130]), (139, &[1]), (299, &[1])];
         assert_eq!(Patches::between(&before, &after).iter().collect::<Vec<_>>(), expected);

@@ -144,7 +144,8 @@ mod tests {
             prop_assert!(packed.iter().all(|packed| packed == value.view().body()));
 
             let expected: Vec<u8> = ours.0.iter().zip(&theirs.0).map(|(a, b)| *a.max(b)).collect();
-            let (mut portable, mut chosen) = (ours.0.clone(), ours);
+            let mut portable = ours.0.clone();
+            let mut chosen = ours;
             merge_dense(&mut portable, value.view().body());
             chosen.merge(value.view()).unwrap();
             prop_assert!(portable == expected && chosen.0 == expected);

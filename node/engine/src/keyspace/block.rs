@@ -317,7 +317,9 @@ impl Block {
 
     /// Moves the block to a new allocation. If it is in a slab, it leaves that slab.
     pub(super) fn relocate(&mut self) {
-        let (from, layout, tag) = (self.header_ptr().cast::<u8>(), self.layout(), self.tag());
+        let from = self.header_ptr().cast::<u8>();
+        let layout = self.layout();
+        let tag = self.tag();
         // SAFETY: `from` was allocated with this layout, whose size is not zero (1).
         let to = unsafe {
             slabs::close_slab_of(from, layout);

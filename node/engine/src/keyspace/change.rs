@@ -135,7 +135,8 @@ impl Lane {
         mut elements: impl Iterator<Item = T>,
         change_of: impl Fn(&T) -> Change<'_>,
     ) -> Result<(), BadRecord> {
-        let (seed, mut fits) = (self.seed, false);
+        let seed = self.seed;
+        let mut fits = false;
         self.change_present(key, now, |entry| {
             fits = elements.all(|element| entry.change_collection(seed, &change_of(&element)));
             // The elements before one that does not fit must be counted.

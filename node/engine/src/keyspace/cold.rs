@@ -134,7 +134,8 @@ impl Cold {
 
 impl Drop for Cold {
     fn drop(&mut self) {
-        let (segment, len) = (&self.locator.segment, u64::from(self.locator.len));
+        let segment = &self.locator.segment;
+        let len = u64::from(self.locator.len);
         if segment.live_bytes.fetch_sub(len, Ordering::Relaxed) == len {
             // Check again under the lock: a new stub adds its bytes before it keeps its dictionary.
             let mut dictionaries = segment.dictionaries();
@@ -334,7 +335,8 @@ impl Lane {
     /// Replaces an entry's value with a stub that points to `locator`, unless the value has changed since it was
     /// copied. Returns the old entry.
     pub(crate) fn make_cold(&mut self, outgoing: &OutgoingValue, locator: Locator) -> Option<Entry> {
-        let (seed, &OutgoingValue { slot, hash, ref payload, kind, digest, ref dictionary }) = (self.seed, outgoing);
+        let seed = self.seed;
+        let &OutgoingValue { slot, hash, ref payload, kind, digest, ref dictionary } = outgoing;
         let entry = self.entries(Database::ZERO, slot)?.get(hash, |entry| entry.hash(seed) == hash)?;
         let is_same = match entry.value() {
             value if value.kind() != kind || !is_movable(entry, 0) => false,
@@ -365,7 +367,8 @@ impl Lane {
         let slot_index = index_in_lane(slot);
         let table = self.slots.get_mut(slot_index)?;
         let entry = table.entries.get_mut(hash, |entry| entry.has_key(other.db(), other.key()))?;
-        let (bytes, saved_bytes) = (other.bytes(), other.cold().map(Cold::saved_bytes));
+        let bytes = other.bytes();
+        let saved_bytes = other.cold().map(Cold::saved_bytes);
         let former = entry.replace(other);
         let former_bytes = former.bytes();
         table.used_bytes = table.used_bytes + bytes - former_bytes;

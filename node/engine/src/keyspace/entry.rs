@@ -107,7 +107,9 @@ impl Entry {
         let tags = self.extension().tags.to_vec();
         with_parts(&Extension { marks, tags: &tags }, stamp, |parts| {
             if !self.0.overwrite_extension(parts) {
-                let (db, key, expires) = (self.0.db(), self.0.key().to_vec(), self.expires_at().map(encode_expiry));
+                let db = self.0.db();
+                let key = self.0.key().to_vec();
+                let expires = self.expires_at().map(encode_expiry);
                 let other = self.move_into_extended(db, &key, expires, parts);
                 drop(self.replace(other));
             }
@@ -221,7 +223,8 @@ impl Entry {
         if self.0.set_expires(at) || at == 0 {
             return;
         }
-        let (db, key) = (self.0.db(), self.0.key().to_vec());
+        let db = self.0.db();
+        let key = self.0.key().to_vec();
         let roomier = self.move_into_new(db, &key, Some(at));
         drop(self.replace(roomier));
     }
@@ -235,7 +238,8 @@ impl Entry {
     /// Returns a copy of the value, the expiry and the extension under another key. `None` if the value is in the disk
     /// tier.
     pub(crate) fn duplicate(&self, db: Database, key: &[u8]) -> Option<Self> {
-        let (expires, extension) = (self.expires_at().map(encode_expiry), &[self.0.extension()]);
+        let expires = self.expires_at().map(encode_expiry);
+        let extension = &[self.0.extension()];
         if let Some(compressed) = self.compressed() {
             return Some(Self::of_compressed((db, key), compressed, expires, extension));
         }
@@ -418,7 +422,8 @@ impl Entry {
         match self.value() {
             ValueRef::String(string) => return visit(Change::put(string, expires_at, self.extension())),
             ValueRef::Compressed(compressed) => {
-                let (frame, extension) = (compressed.frame(), self.extension());
+                let frame = compressed.frame();
+                let extension = self.extension();
                 return visit(Change::PutCompressed { frame, expires_at, extension });
             }
             _ => {}

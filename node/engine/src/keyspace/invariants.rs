@@ -20,7 +20,8 @@ impl Lane {
             db_tables.indexed_among(LaneSlots::ALL).map(move |(slot_index, table)| (*db, slot_index, table))
         });
         let shared = self.slots.iter().enumerate().map(|(slot_index, table)| (Database::ZERO, slot_index, table));
-        let (mut counts, mut bytes) = (KeyCounts::default(), 0);
+        let mut counts = KeyCounts::default();
+        let mut bytes = 0;
         for (db, slot_index, table) in shared.chain(of_buckets) {
             self.check_table(db, (number, slot_index), table)?;
             (counts, bytes) = (counts + KeyCounts::of_table(table), bytes + table.used_bytes);
@@ -42,7 +43,8 @@ impl Lane {
             }
         }
         for account in BUCKET_DATABASES {
-            let (db, tallies) = (Database::from_byte(account), &first.buckets.tallies);
+            let db = Database::from_byte(account);
+            let tallies = &first.buckets.tallies;
             let actual = by_account.get(&account).copied().unwrap_or_default();
             recount("a bucket's keys and bytes", (tallies.keys(db), tallies.bytes(db)), actual)?;
         }
@@ -54,7 +56,8 @@ impl Lane {
         table.entries.check(self.seed)?;
         let of_bucket = self.buckets.by_db.get(&db).map(|db_tables| db_tables.next_expiry);
         let next_expiry = table.next_expiry.max(self.next_expiry).max(of_bucket.unwrap_or(UnixMs(0))).min(DISTANT);
-        let (mut volatile, mut bytes) = (0, 0);
+        let mut volatile = 0;
+        let mut bytes = 0;
         for entry in table.entries.iter() {
             let is_of_db = if is_bucket(db) { entry.db() == db } else { !is_bucket(entry.db()) };
             let is_in_slot = Some(entry.db().slot_of(entry.key())) == slot_at(number, slot_index);

@@ -158,7 +158,8 @@ impl PublishedCounts {
         among: impl Fn(usize) -> LaneSlots,
         mut visit: impl FnMut(usize, KeyCounts),
     ) -> Option<Seq> {
-        let (mut seq, mut foreign) = (0, 0);
+        let mut seq = 0;
+        let mut foreign = 0;
         for (number, lane) in self.lanes.iter().enumerate() {
             let occupied = lane.occupied.load(Ordering::Acquire);
             visit(number, KeyCounts::unpack(lane.by_db.get(index_of(db))?.load(Ordering::Acquire)));
@@ -182,7 +183,8 @@ impl PublishedCounts {
         published.seq.store(lane.last_seq.0, Ordering::Relaxed);
         // A reader must not take the keys of a foreign slot for its own. So a slot is published as occupied before its
         // keys are counted, and as empty only afterwards.
-        let (before, after) = (published.occupied.load(Ordering::Relaxed), lane.counts.occupied.bits());
+        let before = published.occupied.load(Ordering::Relaxed);
+        let after = lane.counts.occupied.bits();
         published.occupied.store(before | after, Ordering::Relaxed);
         let mut unpublished = std::mem::take(&mut lane.counts.unpublished);
         if unpublished & !self.used.load(Ordering::Relaxed) != 0 {

@@ -305,7 +305,8 @@ impl Lane {
         change: impl FnOnce(&mut Entry) -> Result<(), BadRecord>,
     ) -> Result<(), BadRecord> {
         debug_assert!(self.deferred.is_none(), "{key:?} is written before {:?}", self.deferred);
-        let (slot_index, kind) = (index_in_lane(key.slot), self.eviction.usage_kind());
+        let slot_index = index_in_lane(key.slot);
+        let kind = self.eviction.usage_kind();
         if is_bucket(key.db) {
             self.used_bytes += self.buckets.ensure_table(key.db, slot_index);
         }
@@ -313,7 +314,8 @@ impl Lane {
         let is_match = |entry: &Entry| entry.has_key(key.db, key.bytes);
         let (before_bytes, was_volatile, expires_at, bytes) = match table.entries.get_mut(key.hash, is_match) {
             Some(entry) => {
-                let (before, was_volatile) = (entry.bytes(), entry.expires_at().is_some());
+                let before = entry.bytes();
+                let was_volatile = entry.expires_at().is_some();
                 let saved_bytes = entry.cold().map(Cold::saved_bytes);
                 if self.flushed_tags.is_flushed(entry) {
                     self.garbage.extend(entry.replace(create()).take_slow_value());
@@ -420,7 +422,8 @@ impl Lane {
         let slot_index = index_in_lane(key.slot);
         let table = table_of(&mut self.slots, &mut self.buckets, key)?;
         let entry = table.entries.remove(self.seed, key.hash, |entry| entry.has_key(key.db, key.bytes))?;
-        let (bytes, is_volatile) = (entry.bytes(), entry.expires_at().is_some());
+        let bytes = entry.bytes();
+        let is_volatile = entry.expires_at().is_some();
         self.used_bytes -= bytes;
         table.used_bytes -= bytes;
         self.len -= 1;

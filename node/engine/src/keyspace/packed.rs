@@ -136,7 +136,8 @@ impl<'a, const N: usize> PackedRef<'a, N> {
         if !self.has_marks {
             let mut rest = bytes;
             for index in 0..self.len() {
-                let (offset, items) = (bytes.len() - rest.len(), take(&mut rest)?);
+                let offset = bytes.len() - rest.len();
+                let items = take(&mut rest)?;
                 if is_named(&items) {
                     return Some((Span { index, count: 1, offset, size: bytes.len() - rest.len() - offset }, items));
                 }
@@ -167,7 +168,9 @@ impl<'a, const N: usize> PackedRef<'a, N> {
 
     /// The insertion point after the elements that satisfy the predicate, which must all come first.
     pub(super) fn partition_point(self, pred: impl Fn([Item<'a>; N]) -> bool) -> Span {
-        let (bytes, mut low, mut high) = (self.bytes(), Span::point(0, 0), self.len());
+        let bytes = self.bytes();
+        let mut low = Span::point(0, 0);
+        let mut high = self.len();
         while low.index < high {
             // Without marks, skipping an element costs as much as testing it.
             let middle = if self.has_marks { self.advance(low, (high - low.index) / 2) } else { low };
@@ -196,7 +199,8 @@ impl<'a, const N: usize> PackedRef<'a, N> {
     /// The insertion point `count` elements after `from`, or at the end.
     #[inline]
     fn advance(self, from: Span, count: usize) -> Span {
-        let ((bytes, marks), index) = (self.split(), from.index.saturating_add(count));
+        let (bytes, marks) = self.split();
+        let index = from.index.saturating_add(count);
         if index >= self.len() {
             return self.end();
         }
@@ -295,7 +299,8 @@ fn is_same(a: Item<'_>, b: Item<'_>) -> bool {
 #[cfg(debug_assertions)]
 impl<const N: usize> PackedRef<'_, N> {
     pub(super) fn check(self) -> Checked {
-        let ((mut rest, marks), mut actual) = (self.split(), Vec::new());
+        let (mut rest, marks) = self.split();
+        let mut actual = Vec::new();
         for _ in 0..self.len() {
             let before = rest.len();
             let name = take::<N>(&mut rest).and_then(|items| items.first().copied());
@@ -343,9 +348,11 @@ mod tests {
         fn a_packed_collection_equals_a_vector(
             steps in prop::collection::vec((short_text(), short_text(), 0usize..60, 0u8..8), 0..300),
         ) {
-            let (mut packed, mut model) = (Packed::<2, 50>::default(), Vec::<[Vec<u8>; 2]>::new());
+            let mut packed = Packed::<2, 50>::default();
+            let mut model = Vec::<[Vec<u8>; 2]>::new();
             for (name, value, at, action) in steps {
-                let (expected, at) = (model.iter().position(|[other, _]| *other == name), at.min(model.len()));
+                let expected = model.iter().position(|[other, _]| *other == name);
+                let at = at.min(model.len());
                 for view in views(&packed) {
                     let found = view.find(Item::of(&name));
                     let found = found.map(|(span, [_, value])| (span.index, value.text().to_vec()));
@@ -392,7 +399,8 @@ mod tests {
             let mut packed = Packed::<1, 128>::default();
             (0..len).for_each(|number| assert!(packed.splice(packed.view().end(), Some([Item::Int(number)]))));
             for view in views(&packed) {
-                let (point, index) = (view.partition_point(|[name]| name < Item::Int(bound)), len.min(bound) as usize);
+                let point = view.partition_point(|[name]| name < Item::Int(bound));
+                let index = len.min(bound) as usize;
                 prop_assert_eq!((point.index, point.offset), (index, view.span(index..index).unwrap().offset));
             }
         }

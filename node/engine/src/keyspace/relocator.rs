@@ -90,7 +90,8 @@ impl Relocator {
         mut visit: impl FnMut(&mut V, &mut Self),
     ) -> Option<K> {
         let from = from.or_else(|| map.keys().next().cloned())?;
-        let (mut entries, mut must_renew) = (map.range_mut(&from..), false);
+        let mut entries = map.range_mut(&from..);
+        let mut must_renew = false;
         for (key, value) in entries.by_ref().take(RUN_ENTRIES) {
             must_renew |= self.must_move(key, size_of::<(K, V)>);
             visit(value, self);

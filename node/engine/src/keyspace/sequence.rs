@@ -143,7 +143,8 @@ impl<T> Sequence<T> {
 
     /// The number of items that satisfy the predicate, which must all come first.
     pub(crate) fn partition_point(&self, pred: impl Fn(&T) -> bool) -> usize {
-        let (mut node, mut before) = (&self.root, 0);
+        let mut node = &self.root;
+        let mut before = 0;
         loop {
             match node {
                 Node::Leaf(items) => return before + search(items, pred),
@@ -371,7 +372,8 @@ fn join<T>(parts: &mut Vec<T>, more: Vec<T>, len_max: usize, step: usize) -> Opt
 /// Like [`slice::partition_point`]. Each probe may miss the cache, and a binary search pays for its misses one after
 /// another. Here the probes of a round are independent, so their misses overlap.
 fn search<T>(parts: &[T], pred: impl Fn(&T) -> bool) -> usize {
-    let (mut before, mut remaining) = (0, parts);
+    let mut before = 0;
+    let mut remaining = parts;
     while !remaining.is_empty() {
         let step = remaining.len() / SEARCH_PARTS + 1;
         let probes = remaining.iter().skip(step - 1).step_by(step);
@@ -463,7 +465,8 @@ mod tests {
 
     #[test]
     fn a_thinned_sequence_takes_little_more_than_is_counted() {
-        let (mut sequence, mut rng) = (Sequence::default(), Rng::new(1));
+        let mut sequence = Sequence::default();
+        let mut rng = Rng::new(1);
         (0..50_000usize).for_each(|item| sequence.insert(item, item));
         for len in [35_000, 25_000, 12_500, 3_000, 300, 3] {
             while sequence.len() > len {
@@ -498,7 +501,8 @@ mod tests {
                         prop_assert_eq!(sequence.remove(at.index(model.len() + 1)), expected);
                     }
                     Step::Range(a, b) => {
-                        let (a, b) = (a.index(model.len() + 1), b.index(model.len() + 1));
+                        let a = a.index(model.len() + 1);
+                        let b = b.index(model.len() + 1);
                         let expected = model.get(a..b).unwrap_or_default();
                         prop_assert!(sequence.range(a, b).eq(expected.iter()));
                         prop_assert!(sequence.range_rev(a, b).eq(expected.iter().rev()));

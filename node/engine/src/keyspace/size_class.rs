@@ -24,7 +24,8 @@ pub(super) fn heap_allocated(bytes: usize) -> usize {
 /// doubling would waste much of what packing saves.
 #[inline]
 pub(super) fn resize_range(bytes: &mut Vec<u8>, range: Range<usize>, len: usize) -> &mut [u8] {
-    let (before, after) = (bytes.len(), bytes.len() + len - range.len());
+    let before = bytes.len();
+    let after = bytes.len() + len - range.len();
     if after > bytes.capacity() {
         bytes.reserve_exact(heap_allocated(after) - before);
     }

@@ -128,8 +128,8 @@ pub(super) fn with_room() -> Vec<Page> {
         while !slab.is_null() {
             // SAFETY: listed slabs are valid (4), and the lock is held (2).
             let Head { next, used, .. } = unsafe { slab.read() };
-            let (addresses, cells) =
-                (slab.addr()..slab.addr() + SLAB_BYTES, (SLAB_BYTES - size_of::<Head>()) / cell_bytes);
+            let addresses = slab.addr()..slab.addr() + SLAB_BYTES;
+            let cells = (SLAB_BYTES - size_of::<Head>()) / cell_bytes;
             slabs.push(Page { addresses, cell_bytes, cells, used_cells: used.into() });
             slab = next;
         }
@@ -312,11 +312,14 @@ mod tests {
     #[test]
     fn cells_keep_their_contents_and_a_slab_is_freed_with_its_last_cell() {
         for cell in [CELL_BYTES_MIN, 88, CELL_BYTES_MAX] {
-            let (mut pool, mut rng, mut held) = (SlabPool::EMPTY, Rng::new(7), Vec::new());
+            let mut pool = SlabPool::EMPTY;
+            let mut rng = Rng::new(7);
+            let mut held = Vec::new();
             let in_a_slab = (SLAB_BYTES - size_of::<Head>()) / cell;
             for count in [5 * in_a_slab, 3, 5 * in_a_slab, in_a_slab, 5 * in_a_slab, 0] {
                 while held.len() < count {
-                    let (at, byte) = (pool.allocate(cell), rng.next() as u8);
+                    let at = pool.allocate(cell);
+                    let byte = rng.next() as u8;
                     assert!(!at.is_null() && at.addr().is_multiple_of(WORD_BYTES));
                     // SAFETY: this test owns the cell.
                     unsafe { at.write_bytes(byte, cell) };
@@ -341,7 +344,8 @@ mod tests {
 
     #[test]
     fn a_closed_slab_is_skipped_until_reopened_and_is_freed_with_its_last_cell() {
-        let (mut pool, cell) = (SlabPool::EMPTY, CELL_BYTES_MAX);
+        let mut pool = SlabPool::EMPTY;
+        let cell = CELL_BYTES_MAX;
         let in_a_slab = (SLAB_BYTES - size_of::<Head>()) / cell;
         let mut held: Vec<_> = (0..in_a_slab).map(|_| pool.allocate(cell)).collect();
         let full = slab_of(held[0]);

@@ -111,7 +111,8 @@ mod tests {
     #[test]
     fn the_last_pages_of_each_size_are_chosen_while_their_cells_fit_into_the_others() {
         let mut chosen = SparsePages::default();
-        let (small, large) = (|number, used| page(number, 16, used), |number, used| page(number, 32, used));
+        let small = |number, used| page(number, 16, used);
+        let large = |number, used| page(number, 32, used);
         chosen.choose_among(vec![small(1, 3), large(2, 1), small(3, 4), small(4, 2), small(5, 1), small(6, 10)]);
         let filter = PageFilter::of(&chosen);
         let numbers: Vec<usize> = (0..8).filter(|number| filter.has((number << CHUNK_SHIFT) + 100)).collect();

@@ -347,7 +347,8 @@ impl<T: Element> HashTable<T> {
     fn split(&mut self, seed: Seed, number: usize) {
         let Some(low) = self.segment_mut(number) else { return };
         let high = low.split(seed);
-        let (prefix, depth) = (high.prefix(), high.depth());
+        let prefix = high.prefix();
+        let depth = high.depth();
         let more = self.more.get_or_insert_with(|| {
             Box::new(MoreSegments { depth: 0, deepest: 1, directory: vec![0], pages: Vec::with_capacity(1) })
         });
@@ -363,13 +364,16 @@ impl<T: Element> HashTable<T> {
     /// Joins a sparse segment with its other half if both fit easily into one. Returns the number of the result.
     fn merge(&mut self, seed: Seed, number: usize) -> Option<usize> {
         let segment = self.segment(number)?;
-        let (depth, prefix) = (segment.depth(), segment.prefix());
+        let depth = segment.depth();
+        let prefix = segment.prefix();
         if depth == 0 || segment.items.len() > SEGMENT_ITEMS_MAX / 4 {
             return None;
         }
         let half = 1u64 << (64 - u32::from(depth));
-        let (low, high) = (self.number_of(prefix & !half), self.number_of(prefix | half));
-        let (a, b) = (self.segment(low)?, self.segment(high)?);
+        let low = self.number_of(prefix & !half);
+        let high = self.number_of(prefix | half);
+        let a = self.segment(low)?;
+        let b = self.segment(high)?;
         if a.depth() != b.depth() || a.items.len() + b.items.len() > SEGMENT_ITEMS_MAX / 2 {
             return None;
         }
@@ -471,7 +475,8 @@ impl<T: Element> HashTable<T> {
         recount("a table's deepest segments", more.deepest as usize, deepest)?;
         let mut entries = 0;
         for (number, segment) in segments.iter().enumerate() {
-            let (first, count) = (more.index_of(segment.prefix()), 1 << (more.depth - segment.depth()));
+            let first = more.index_of(segment.prefix());
+            let count = 1 << (more.depth - segment.depth());
             let own = more.directory.iter().skip(first).take(count).filter(|entry| **entry as usize == number);
             recount("a segment's directory entries", count, own.count())?;
             entries += count;

@@ -69,7 +69,8 @@ impl FlushedTags {
 
     pub(crate) fn record(&self, db: Database, tag: Tag, SlotRange { first, last }: SlotRange) {
         let mut flushes = self.flushes.write().unwrap_or_else(PoisonError::into_inner);
-        let (name, number) = (FlushScope { db, tag, first, last }, self.counter.fetch_add(1, Ordering::Relaxed) + 1);
+        let name = FlushScope { db, tag, first, last };
+        let number = self.counter.fetch_add(1, Ordering::Relaxed) + 1;
         match flushes.numbers.insert(name, number) {
             Some(former) => drop(flushes.by_age.remove(&former)),
             None => flushes.by_account.entry(db.account()).or_default().flushes += 1,
@@ -160,7 +161,9 @@ impl Lane {
     /// entries, and subtracts them from `budget`. Returns the hash at which to resume, if entries remain.
     pub(crate) fn free_flushed(&mut self, slot: Slot, from: u64, budget: &mut usize) -> Option<u64> {
         let slot_index = index_in_lane(slot);
-        let (mut flushed, mut has_tags, mut next) = (Vec::new(), false, None);
+        let mut flushed = Vec::new();
+        let mut has_tags = false;
+        let mut next = None;
         for (hash, entry) in self.in_hash_order(slot, from) {
             if *budget == 0 {
                 next = Some(hash);

@@ -116,7 +116,8 @@ impl Tokens {
     /// Issues a token and returns its number. All lanes together keep tokens for about `keys_max` keys, but each lane
     /// can keep at least one key per database.
     pub(crate) fn issue(&mut self, key: &Key<'_>, held_until: UnixMs, keys_max: usize) -> u64 {
-        let (name, last) = (KeyId::of(key), self.counter.fetch_add(1, Ordering::Relaxed) + 1);
+        let name = KeyId::of(key);
+        let last = self.counter.fetch_add(1, Ordering::Relaxed) + 1;
         let first = self.remove(name).map_or(last, |before| before.first);
         // Any lane may use half of the capacity, since hash tags put many keys into one lane. The other half is divided
         // among the lanes, so that a full lane does not starve the others.

@@ -42,13 +42,15 @@ impl Lane {
 
     #[inline]
     fn touch(&mut self, key: &Key<'_>, now: UnixMs, adjust: impl FnOnce(Usage) -> Usage) -> Option<&Entry> {
-        let (kind, rng) = (self.eviction.usage_kind(), &mut self.rng);
+        let kind = self.eviction.usage_kind();
+        let rng = &mut self.rng;
         let table = table_of(&mut self.slots, &mut self.buckets, key)?;
         let entry = table.entries.get_mut(key.hash, |entry| entry.has_key(key.db, key.bytes))?;
         if entry.is_expired(now) || self.flushed_tags.is_flushed(entry) {
             return None;
         }
-        let (before, after) = (entry.usage(), adjust(entry.usage().touched(kind, now, || rng.next())));
+        let before = entry.usage();
+        let after = adjust(entry.usage().touched(kind, now, || rng.next()));
         // Most reads of a hot key change nothing, and then its cache line stays clean.
         if after != before || kind == UsageKind::Queue && rng.next().is_multiple_of(READS_PER_REPEATED_HINT) {
             entry.set_usage(after);

@@ -252,7 +252,8 @@ mod tests {
         fn a_hint_keeps_idle_time_and_count_whatever_the_clocks_show(
             kind in kind(), count in 0..8_u8, idle_s in 0..120 * DAY_MS / 1_000, other_s in 0..4_000_000_000_u64,
         ) {
-            let (usage, other) = (Usage::idle_for(kind, NOW, idle_s * 1_000, count), UnixMs(other_s * 1_000));
+            let usage = Usage::idle_for(kind, NOW, idle_s * 1_000, count);
+            let other = UnixMs(other_s * 1_000);
             let copy = usage.to_hint(kind, NOW).to_usage(kind, other);
             prop_assert_eq!(copy.idle_ms(kind, other), idle_s * 1_000);
             prop_assert_eq!(copy.to_hint(kind, other), usage.to_hint(kind, NOW));

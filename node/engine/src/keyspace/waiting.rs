@@ -61,7 +61,8 @@ impl BlockedQueues {
 
     /// Adds a waiter to a key's queue, unless it is already there.
     pub(crate) fn push(&mut self, key: &Key<'_>, waiter: Arc<dyn BlockedRequest>) {
-        let (queue, arrival) = (self.queues.entry((key.db, key.bytes.into())).or_default(), waiter.arrival());
+        let queue = self.queues.entry((key.db, key.bytes.into())).or_default();
+        let arrival = waiter.arrival();
         queue.group_readers.extend(waiter.reads_group().then_some(arrival));
         queue.refill_waiters.extend(waiter.awaits_refill().then_some(arrival));
         queue.waiters.insert(arrival, waiter);
@@ -91,7 +92,8 @@ impl BlockedQueues {
         if self.queues.is_empty() {
             return;
         }
-        let (name, arrival) = ((db, key.into()), waiter.arrival());
+        let name = (db, key.into());
+        let arrival = waiter.arrival();
         let Some(Queue { waiters, group_readers, refill_waiters }) = self.queues.get_mut(&name) else { return };
         waiters.remove(&arrival);
         group_readers.remove(&arrival);
@@ -164,7 +166,9 @@ mod tests {
     #[test]
     fn a_queue_agrees_with_a_list_that_is_searched_from_its_start() {
         let key = Key::new(Seed([1, 2]), Database::ZERO, b"k");
-        let (mut queues, mut list, mut rng) = (BlockedQueues::default(), Vec::new(), Rng::new(1));
+        let mut queues = BlockedQueues::default();
+        let mut list = Vec::new();
+        let mut rng = Rng::new(1);
         for arrival in 0..5_000 {
             if rng.below(20) >= list.len() {
                 // A request may name a key twice.
@@ -174,7 +178,8 @@ mod tests {
             while !list.is_empty() && rng.below(5) < 2 {
                 queues.remove(key.db, key.bytes, &list.remove(rng.below(list.len())));
             }
-            let (from, is_held) = (arrival.saturating_sub(rng.below(30) as u64), rng.below(2) == 0);
+            let from = arrival.saturating_sub(rng.below(30) as u64);
+            let is_held = rng.below(2) == 0;
             let later = || list.iter().filter(|request| request.0 >= from);
             assert_eq!(queues.next::<Request>(&key, from).as_deref(), later().next());
             let served = later().find(|request| request.reads_group() || !is_held && request.awaits_refill());

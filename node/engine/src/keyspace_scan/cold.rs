@@ -30,9 +30,13 @@ pub(super) struct ColdEntry {
 
 impl ColdEntry {
     pub(super) fn new(entry: &Entry, cold: &Cold) -> Self {
-        let (Extension { marks, tags }, kind) = (entry.extension(), entry.value().kind());
-        let (db, key, expires_at) = (entry.db(), entry.key().into(), entry.expires_at());
-        let (dictionary, locator) = (cold.dictionary().map(|dictionary| dictionary.id), cold.locator().clone());
+        let Extension { marks, tags } = entry.extension();
+        let kind = entry.value().kind();
+        let db = entry.db();
+        let key = entry.key().into();
+        let expires_at = entry.expires_at();
+        let dictionary = cold.dictionary().map(|dictionary| dictionary.id);
+        let locator = cold.locator().clone();
         Self { db, key, kind, dictionary, expires_at, marks, tags: tags.into(), locator, hint: None }
     }
 }
@@ -76,7 +80,8 @@ impl PendingChunk {
             if *kind != Kind::String {
                 push(Change::Del);
             }
-            let (payload, extension) = (fetches.payload(locator)?, Extension { marks: *marks, tags });
+            let payload = fetches.payload(locator)?;
+            let extension = Extension { marks: *marks, tags };
             describe_cold((*kind, *dictionary, &payload), *expires_at, extension, push).ok_or(UnreadableValue)?;
             if let Some(hint) = *hint {
                 writer.push(&Effect::Usage { db: *db, key, hint });

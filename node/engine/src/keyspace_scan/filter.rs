@@ -21,7 +21,8 @@ pub(super) struct Filter<'s> {
 impl Filter<'_> {
     pub(super) fn batch(mut self, batch: &Batch) -> Result<Batch, BadRecord> {
         let mut bytes = Vec::new();
-        let (mut rest, mut writer) = (&batch.bytes[..], RecordWriter::default());
+        let mut rest = &batch.bytes[..];
+        let mut writer = RecordWriter::default();
         while let Some((content, tail)) = record::split_frame(rest) {
             if content.len() > LONG_RECORD_BYTES {
                 writer.reserve(content.len());

@@ -176,7 +176,9 @@ impl Runs {
         if !self.open.is_empty() {
             let bytes = self.open.split().freeze();
             self.sealed_bytes += bytes.len();
-            let (entry_epoch, first, last) = (self.open_epoch, self.open_first, self.end.seq);
+            let entry_epoch = self.open_epoch;
+            let first = self.open_first;
+            let last = self.end.seq;
             self.sealed.push_back(Batch { entry_epoch, first, last, filtered: false, bytes });
         }
         self.open_first = self.end.seq.next();
@@ -246,7 +248,9 @@ pub(super) fn cut(run: &Batch, first: Seq, through: Seq, bytes_max: usize) -> Ba
 /// sequence number, and their byte range in the run. The search begins at `from`, which is at or before `first`.
 fn find(run: &[u8], from: Mark, first: Seq, through: Seq, bytes_max: usize) -> (Seq, Range<usize>) {
     let Mark { mut seq, offset } = from;
-    let (mut start, mut end, mut last) = (offset, offset, seq);
+    let mut start = offset;
+    let mut end = offset;
+    let mut last = seq;
     let mut rest = run.get(offset..).or_bug();
     while let Some((_, tail)) = record::split_frame(rest) {
         let record_end = run.len() - tail.len();

@@ -84,7 +84,8 @@ enum Command {
 impl<'a> Packet<'a> {
     #[must_use]
     pub fn request(&self) -> Request<'a> {
-        let (command, cas) = (self.header.command(), self.header.cas);
+        let command = self.header.command();
+        let cas = self.header.cas;
         let value = match self.value {
             None if command != Command::Unknown => return Request::TooLarge,
             value => value.unwrap_or_default(),
@@ -168,7 +169,8 @@ impl Header {
 
     /// The length of the value. `None` if the magic byte is wrong, or the lengths are invalid for the command.
     pub(super) fn value_bytes(&self) -> Option<usize> {
-        let (extras, key) = (usize::from(self.extras_bytes), usize::from(self.key_bytes));
+        let extras = usize::from(self.extras_bytes);
+        let key = usize::from(self.key_bytes);
         let value = usize::try_from(self.body_bytes).ok()?.checked_sub(extras + key)?;
         let fits = matches!(
             (self.command(), extras, key, value),

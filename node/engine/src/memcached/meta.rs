@@ -21,7 +21,8 @@ pub(super) fn parse(verb: Verb, mut words: Words<'_>) -> Result<Operation<'_>, &
         }
         return Ok(operation);
     }
-    let (mut mode, mut opaque_bytes) = (None, 0);
+    let mut mode = None;
+    let mut opaque_bytes = 0;
     for (&letter, token) in words.filter_map(<[u8]>::split_first) {
         // For these two commands memcached does not say what is wrong with a flag.
         let reported = |error| if matches!(verb, Verb::Delete | Verb::Count) { BAD_FLAG } else { error };

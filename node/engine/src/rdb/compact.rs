@@ -54,7 +54,8 @@ impl Form {
             Self::Ziplist => (after(10)?, 0),
             Self::Zipmap => (after(1)?, 0),
             Self::Intset => {
-                let (width, count) = (word(0).filter(|width| matches!(width, 2 | 4 | 8))?, word(4)?);
+                let width = word(0).filter(|width| matches!(width, 2 | 4 | 8))?;
+                let count = word(4)?;
                 (bytes.get(8..).filter(|rest| Some(rest.len()) == count.checked_mul(width))?, width)
             }
         };
@@ -69,7 +70,8 @@ impl<'a> Items<'a> {
 
     /// `None` if the next item is missing or malformed.
     pub(crate) fn take(&mut self) -> Option<Item<'a>> {
-        let (rest, is_value) = (&mut self.rest, self.is_value);
+        let rest = &mut self.rest;
+        let is_value = self.is_value;
         self.is_value = !is_value;
         match self.form {
             Form::Listpack => listpack_item(rest),

@@ -206,7 +206,8 @@ impl<'a> Input<'a> {
     }
 
     fn compressed_string(&mut self, out: &mut Vec<u8>) -> Option<()> {
-        let (compressed_len, len) = (self.length()?, usize::try_from(self.length()?).ok()?);
+        let compressed_len = self.length()?;
+        let len = usize::try_from(self.length()?).ok()?;
         self.expanded_bytes = self.expanded_bytes.saturating_add(len);
         if len > self.string_bytes_max {
             return self.fail(Fault::TooLong);

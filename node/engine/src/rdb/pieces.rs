@@ -116,7 +116,9 @@ impl Pieces {
         check_kind(kind, key, input)?;
         let db = database(db, key)?;
         self.full.drain(..).for_each(|(shard, piece)| send(shard, piece));
-        let (mut open, mut has_added, mut is_collection) = (self.open_piece(key), false, false);
+        let mut open = self.open_piece(key);
+        let mut has_added = false;
+        let mut is_collection = false;
         let mut push = |change: Change<'_>| {
             has_added = open.is_some();
             if let Some((shard, piece)) = open.as_mut().and_then(|open| open.push(&Effect::Keyed { db, key, change })) {

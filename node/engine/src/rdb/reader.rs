@@ -168,7 +168,8 @@ impl<'a> RdbReader<'a> {
 
     fn read_aux(&mut self) -> Option<()> {
         let [name, value] = &mut self.buffers;
-        let (name, value) = (self.input.string(name)?, self.input.string(value)?);
+        let name = self.input.string(name)?;
+        let value = self.input.string(value)?;
         if self.aux.len() < AUX_FIELDS_MAX && name.len() + value.len() <= AUX_BYTES_MAX {
             self.aux.insert(name.to_vec(), value.to_vec());
         }

@@ -50,7 +50,8 @@ pub(crate) fn write_range(SlotRange { first, last }: &SlotRange, out: &mut Vec<u
 
 pub(crate) fn take_range(rest: &mut &[u8]) -> Option<SlotRange> {
     let mut take_slot = || Slot::new(take_varint(rest)?.try_into().ok()?);
-    let (first, last) = (take_slot()?, take_slot()?);
+    let first = take_slot()?;
+    let last = take_slot()?;
     (first <= last).then_some(SlotRange { first, last })
 }
 

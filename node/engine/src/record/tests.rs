@@ -116,8 +116,12 @@ fn a_record_of_a_later_version_is_refused_whole() {
 #[test]
 fn records_of_version_1_are_these_bytes() {
     use StreamChange as S;
-    let (v, f, g, c) = (&b"v"[..], &b"f"[..], &b"g"[..], &b"c"[..]);
-    let (at, id) = (UnixMs(300), EntryId { ms: 300, seq: 1 });
+    let v = &b"v"[..];
+    let f = &b"f"[..];
+    let g = &b"g"[..];
+    let c = &b"c"[..];
+    let at = UnixMs(300);
+    let id = EntryId { ms: 300, seq: 1 };
     let keyed: &[(Change<'_>, u8, &[u8])] = &[
         (Change::Put { value: v, expires_at: None }, 1, b"\x01v"),
         (Change::Put { value: v, expires_at: Some(at) }, 2, b"\xac\x02\x01v"),

@@ -332,7 +332,8 @@ impl RecordWriter {
 }
 
 fn write_extension(extension: &Extension<'_>, out: &mut Vec<u8>) {
-    let (head, tags) = (extension.head(), extension.tags.as_flattened());
+    let head = extension.head();
+    let tags = extension.tags.as_flattened();
     write_varint((head.bytes().len() + tags.len()) as u64, out);
     out.extend_from_slice(head.bytes());
     out.extend_from_slice(tags);
@@ -344,7 +345,8 @@ mod tests {
 
     #[test]
     fn a_record_fills_its_buffer_if_it_ends_with_its_only_long_value() {
-        let (mut writer, value) = (RecordWriter::default(), vec![7; 100_000]);
+        let mut writer = RecordWriter::default();
+        let value = vec![7; 100_000];
         let effect = |change| Effect::Keyed { db: Database::ZERO, key: b"key", change };
         drop(SPARE.take());
         writer.push(&effect(Change::Put { value: &value, expires_at: Some(UnixMs(1)) }));

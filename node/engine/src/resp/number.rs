@@ -169,7 +169,8 @@ const FRACTION_DIGITS: usize = 17;
 /// Redis adds in 80-bit long doubles, which Rust does not have. Decimal fixed point is at least as exact where both
 /// summands are below 10^20; beyond that this adds as doubles. `None`: not a number, or the sum is not finite.
 pub(crate) fn fixed_add(a: &[u8], b: &[u8]) -> Option<Vec<u8>> {
-    let (exact_a, exact_b) = (parse_double(a)?, parse_double(b)?);
+    let exact_a = parse_double(a)?;
+    let exact_b = parse_double(b)?;
     if let (Some(a), Some(b)) = (parse_fixed(a), parse_fixed(b)) {
         return Some(write_fixed(a + b));
     }
@@ -187,7 +188,8 @@ fn parse_fixed(text: &[u8]) -> Option<i128> {
         _ => (false, text),
     };
     let mut parts = rest.splitn(2, |b| matches!(b, b'e' | b'E'));
-    let (mantissa, exponent) = (parts.next()?, parts.next());
+    let mantissa = parts.next()?;
+    let exponent = parts.next();
     let exponent: i32 = match exponent {
         None => 0,
         Some(text) => std::str::from_utf8(text).ok()?.parse().ok()?,
@@ -221,7 +223,8 @@ fn parse_fixed(text: &[u8]) -> Option<i128> {
 
 fn write_fixed(value: i128) -> Vec<u8> {
     let unit = 10u128.pow(FRACTION_DIGITS as u32);
-    let (whole, fraction) = (value.unsigned_abs() / unit, value.unsigned_abs() % unit);
+    let whole = value.unsigned_abs() / unit;
+    let fraction = value.unsigned_abs() % unit;
     let sign = if value < 0 { "-" } else { "" };
     trim_zeros(format!("{sign}{whole}.{fraction:0>FRACTION_DIGITS$}").into_bytes())
 }

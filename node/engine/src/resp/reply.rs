@@ -436,7 +436,8 @@ impl ReplyBuf {
             // Fast path: most numbers have one digit.
             digit @ 0..10 => self.bytes.extend_from_slice(&[kind, b'0' + digit as u8, b'\r', b'\n']),
             two @ 10..100 => {
-                let (tens, ones) = (two as u8 / 10, two as u8 % 10);
+                let tens = two as u8 / 10;
+                let ones = two as u8 % 10;
                 self.bytes.extend_from_slice(&[kind, b'0' + tens, b'0' + ones, b'\r', b'\n']);
             }
             _ => {
@@ -516,7 +517,8 @@ mod tests {
 
     #[test]
     fn a_long_reply_takes_little_more_memory_than_it_is_long() {
-        let (mut reply, value) = (ReplyBuf::default(), vec![b'x'; 100_000]);
+        let mut reply = ReplyBuf::default();
+        let value = vec![b'x'; 100_000];
         for count in 1..=400 {
             reply.bulk(&value);
             let spare = reply.capacity() - reply.len();

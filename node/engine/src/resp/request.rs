@@ -395,7 +395,9 @@ mod tests {
     use proptest::prelude::*;
 
     fn parse_all(wire: &[u8], chunk: usize) -> Result<Vec<Vec<Vec<u8>>>, ProtocolError> {
-        let (mut parser, mut buf, mut requests) = (RequestParser::new(), Vec::new(), Vec::new());
+        let mut parser = RequestParser::new();
+        let mut buf = Vec::new();
+        let mut requests = Vec::new();
         for piece in wire.chunks(chunk) {
             buf.extend_from_slice(piece);
             while let ParseStatus::Complete { consumed } = parser.advance(&buf, &ParseLimits::default())? {
@@ -441,7 +443,8 @@ mod tests {
             let limits = ParseLimits { args_max, bulk_bytes_max, ..ParseLimits::default() };
             let wire = encode(&requests);
             let wire = &wire[..wire.len().saturating_sub(cut)];
-            let (mut parser, mut ranges) = (RequestParser::new(), vec![1..2, 7..9]);
+            let mut parser = RequestParser::new();
+            let mut ranges = vec![1..2, 7..9];
             if let Some(consumed) = short_request(wire, &limits, &mut ranges) {
                 prop_assert_eq!(parser.advance(wire, &limits), Ok(ParseStatus::Complete { consumed }));
                 prop_assert_eq!(&ranges[2..], parser.ranges(wire).1);

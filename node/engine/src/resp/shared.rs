@@ -176,7 +176,8 @@ mod tests {
 
         #[test]
         fn a_buffer_that_shares_sends_the_same_as_one_that_copies(steps in prop::collection::vec(step(), 0..40)) {
-            let (mut sharing, mut copying) = (Queue::default(), Queue::default());
+            let mut sharing = Queue::default();
+            let mut copying = Queue::default();
             sharing.buf.set_sharing(true);
             for step in &steps {
                 prop_assert!(sharing.run(step) == copying.run(step), "{step:?}");
@@ -201,7 +202,8 @@ mod tests {
 
     #[test]
     fn shared_strings_count_toward_the_limit() {
-        let (mut reply, string) = (ReplyBuf::default(), Arc::new(vec![0; 100_000]));
+        let mut reply = ReplyBuf::default();
+        let string = Arc::new(vec![0; 100_000]);
         reply.set_sharing(true);
         reply.limit(250_000);
         (0..100).for_each(|_| reply.bulk_shared(&string));

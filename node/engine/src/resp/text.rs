@@ -70,7 +70,8 @@ mod tests {
 
     #[test]
     fn a_stand_in_that_a_client_sent_comes_back_as_itself() {
-        let (sent, mut line) = ("\u{f7bb}\u{f6ff}é", Vec::new());
+        let sent = "\u{f7bb}\u{f6ff}é";
+        let mut line = Vec::new();
         push_line(&text_of(sent.as_bytes()), &mut line);
         assert_eq!(line, sent.as_bytes());
     }

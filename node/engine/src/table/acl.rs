@@ -216,7 +216,8 @@ impl CommandSpec {
 
     /// The ACL categories of one of the command's subcommands.
     pub fn subcommand_categories(&self, subcommand: &str) -> impl Iterator<Item = &'static str> {
-        let (flags, is_help) = (self.flags, subcommand == "help");
+        let flags = self.flags;
+        let is_help = subcommand == "help";
         let has_key = !is_help && !MEMORY_WITHOUT_KEY.contains(&subcommand);
         let is_listed = |of: &[(&str, &[&str])]| {
             of.iter().any(|(container, subcommands)| *container == self.name && subcommands.contains(&subcommand))
@@ -419,7 +420,8 @@ mod tests {
     /// read permission here, as in later versions of Valkey.
     #[test]
     fn keys_are_used_as_in_valkey() {
-        let (mut seen, mut mismatches) = (0, Vec::new());
+        let mut seen = 0;
+        let mut mismatches = Vec::new();
         for line in include_str!("valkey_key_uses.txt").lines() {
             let (name, expected) = line.split_once(' ').unwrap();
             let Some(spec) = lookup(name.as_bytes()) else { continue };

@@ -109,7 +109,8 @@ pub fn compress_eagerly(engine: &Engine, now: UnixMs, steps: usize, is_importing
 
 /// Performs a full sync in small chunks, without concurrent writes.
 pub fn full_sync_into(primary: &Engine, copy: &Engine) {
-    let (mut cursor, end) = (Cursor::start(), primary.log().end());
+    let mut cursor = Cursor::start();
+    let end = primary.log().end();
     while !cursor.is_end() {
         let mut chunk = Vec::new();
         cursor = primary.scan_chunk(&cursor, end.seq, 100, &mut chunk).unwrap().next;

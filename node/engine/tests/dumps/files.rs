@@ -29,7 +29,8 @@ fn read_filtered(
     mut pieces: Pieces,
     is_wanted: impl Fn(&[u8]) -> bool,
 ) -> Result<ShardPieces, BadRdb> {
-    let (mut reader, mut sent) = (RdbReader::new(&mut input)?, Vec::new());
+    let mut reader = RdbReader::new(&mut input)?;
+    let mut sent = Vec::new();
     while let Some(key) = reader.next_key()? {
         if is_wanted(key.name) {
             reader.read_value(&mut pieces, &mut |shard, piece| sent.push((shard, piece)))?;
@@ -126,7 +127,8 @@ fn a_refusal_names_its_cause() {
 
 #[test]
 fn auxiliary_module_data_and_empty_collections_are_skipped() {
-    let (module_aux, empty_set) = (b"\xf7\x01\x02\x02\x03abcd\x04abcdefgh\0", b"\xfd\0\0\0\x70\x02\x01e\0");
+    let module_aux = b"\xf7\x01\x02\x02\x03abcd\x04abcdefgh\0";
+    let empty_set = b"\xfd\0\0\0\x70\x02\x01e\0";
     let file = without_checksum(&[&module_aux[..], empty_set, b"\xf3\x01meta\x05\x01x\0", b"\0\x01k\x01v"].concat());
     let loaded = load(&read(&file[..]).unwrap());
     assert_eq!((loaded.lanes.key_count(), &*run(&loaded, "TTL k")), (1, "-1"));
@@ -151,7 +153,8 @@ fn a_large_collection_spans_pieces_of_its_own_shard() {
 
 #[test]
 fn a_dump_replaces_a_key_of_any_type() {
-    let (source, mut pieces) = (load(&read(VALKEY_9).unwrap()), one_shard());
+    let source = load(&read(VALKEY_9).unwrap());
+    let mut pieces = one_shard();
     pieces.put_string(b"k", b"v", 7, None);
     for key in ["hash", "list", "list"] {
         let dump = super::bulk(&execute_raw(&source, &words(&format!("DUMP {key}")), NOW, Protocol::Resp2).1);

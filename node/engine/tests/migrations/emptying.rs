@@ -21,7 +21,9 @@ fn locked_lanes(engine: &Engine) -> usize {
 /// detached.
 #[test]
 fn slots_are_emptied_lane_by_lane_whatever_is_in_them() {
-    let (source, replica, slots) = (engine(), engine(), range(100, 16_383));
+    let source = engine();
+    let replica = engine();
+    let slots = range(100, 16_383);
     for number in 0..20_000 {
         run(&source, &format!("SET {number} 1"));
     }
@@ -29,8 +31,8 @@ fn slots_are_emptied_lane_by_lane_whatever_is_in_them() {
         run(&source, &format!("COPY {number} {number} DB 3"));
     }
     replicate(&source, &replica);
-    let (is_remaining, before) =
-        (|key: &u32| !slots.contains(Slot::of_key(key.to_string().as_bytes())), source.log().end());
+    let is_remaining = |key: &u32| !slots.contains(Slot::of_key(key.to_string().as_bytes()));
+    let before = source.log().end();
     let remaining = [(0..20_000).filter(is_remaining).count() as u64, (0..100).filter(is_remaining).count() as u64];
     let with_one_lane = |_: Access| {
         assert_eq!(locked_lanes(&source), 1);
@@ -84,7 +86,9 @@ fn an_import_whose_start_was_interrupted_starts_again() {
 
 #[test]
 fn emptying_logs_only_the_slots_that_have_keys() {
-    let (primary, replica, slots) = (engine(), engine(), range(0, 16_383));
+    let primary = engine();
+    let replica = engine();
+    let slots = range(0, 16_383);
     let import = Import {
         slots,
         started_in: STARTED,

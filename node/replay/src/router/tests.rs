@@ -55,9 +55,11 @@ fn a_command_that_cannot_be_replayed_stops_the_stream() {
 
 #[test]
 fn a_shard_skips_commands_that_it_has_and_gets_a_transaction_in_one_piece() {
-    let (known, transaction) = (encode("SELECT 2;INCR a;INCR b"), encode("MULTI;DECR a;DECR b;EXEC"));
+    let known = encode("SELECT 2;INCR a;INCR b");
+    let transaction = encode("MULTI;DECR a;DECR b;EXEC");
     for cut in 0..transaction.len() {
-        let (router, (head, tail)) = (&mut router([0, known.len()]), transaction.split_at(cut));
+        let router = &mut router([0, known.len()]);
+        let (head, tail) = transaction.split_at(cut);
         assert_eq!(route(router, &[&known, head].concat()), Ok(vec![steps(2, "INCR b"), steps(2, "")]));
         assert!(router.state.targets.iter().all(|target| target.position.offset == known.len() as u64));
         assert_eq!(route(router, tail), Ok(vec![steps(2, "DECR b"), steps(2, "DECR a")]));

@@ -157,7 +157,8 @@ impl FailureDetector {
         let Some(watched) = self.primaries.get_mut(&shard).filter(|watched| watched.epoch == epoch) else {
             return false;
         };
-        let (was_trusted, mut silence) = (watched.is_trusted(now), Duration::from_millis(silent_ms));
+        let was_trusted = watched.is_trusted(now);
+        let mut silence = Duration::from_millis(silent_ms);
         if was_trusted {
             // The fault may be the replica's, so the primary gets time to answer a probe.
             (silence, watched.refusals) = (silence.min(lease / 2), 0);

@@ -148,7 +148,8 @@ impl MemberCore {
     pub(super) fn on_grant_asked(&mut self, id: StreamId, request: GrantRequest, now: Mono, out: &mut Vec<Output>) {
         let Some(stream) = self.follow.on_message(id, now).copied() else { return };
         let Some((ring, shard)) = self.own_shard() else { return };
-        let (to, epoch) = (stream.primary, stream.epoch);
+        let to = stream.primary;
+        let epoch = stream.epoch;
         if stream.stage != Stage::Following || (to, epoch) != (shard.primary, shard.epoch) {
             return;
         }

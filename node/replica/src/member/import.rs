@@ -122,7 +122,8 @@ impl Target {
 
 impl Import {
     fn new(begun: RingEpoch, from: ShardId) -> Self {
-        let (retry_at, backoff) = (Mono::ZERO, Duration::ZERO);
+        let retry_at = Mono::ZERO;
+        let backoff = Duration::ZERO;
         Self { begun, from, stream: None, imported: None, released: None, released_with: None, retry_at, backoff }
     }
 
@@ -238,7 +239,9 @@ impl MemberCore {
             Some(_) => {}
             None if now < import.retry_at || self.stale_slots.is_emptying(slots) => {}
             None => {
-                let (id, source, epoch) = (self.follow.next_id(), source.primary, source.epoch);
+                let id = self.follow.next_id();
+                let epoch = source.epoch;
+                let source = source.primary;
                 import.stream = Some(Stream { id, source, epoch, stage: Stage::Requested(now) });
                 after.moves.push(Output::Import { stream: id, slots, begun, from, source, epoch });
             }
@@ -251,7 +254,8 @@ impl MemberCore {
         let to = ring.condition(self.shard_id).filter(|_| ring.has_enough_copies(self.shard_id))?;
         let has_disks = ring.members_of(self.shard_id).any(|(_, member)| member.has_disk());
         self.target.imports.iter().find_map(|(slots, import)| {
-            let (imported, released) = (import.imported.filter(|imported| imported.is_whole)?, import.released?);
+            let imported = import.imported.filter(|imported| imported.is_whole)?;
+            let released = import.released?;
             let has_log = reaches(imported.position, released.last) || !Rule::TakeNeedsLog.holds();
             // Disks always lag behind the newest record, so wait only for the record that completed the import.
             let own = import.released_with.filter(|_| has_disks).unwrap_or(imported.own);

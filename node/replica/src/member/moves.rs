@@ -250,7 +250,8 @@ impl MemberCore {
         let close = self.source.exports.iter_mut().filter(|(slots, export)| export.is_close && can_take(slots));
         let Some((slots, export)) = close.min_by_key(|(_, export)| export.frozen_at) else { return };
         export.frozen_at = now;
-        let (epoch, version) = (shard.epoch, shard.version);
+        let epoch = shard.epoch;
+        let version = shard.version;
         self.source.freeze = Some(Freeze { slots: *slots, epoch, version, since: now, end: None, released_on: None });
         self.source.is_stopping = true;
         after.freeze = true;

@@ -203,7 +203,9 @@ impl MemberCore {
     /// Sends the primary an acknowledgement of this member's progress, under the stream's epoch.
     pub(super) fn acknowledge(&self, out: &mut Vec<Output>) {
         if let Some(stream) = self.follow.stream.filter(|stream| stream.stage == Stage::Following) {
-            let (to, epoch, seq) = (stream.primary, stream.epoch, self.ackable(Rule::AcksFollowSync));
+            let to = stream.primary;
+            let epoch = stream.epoch;
+            let seq = self.ackable(Rule::AcksFollowSync);
             out.push(Output::SendAck { stream: stream.id, to, epoch, seq, disk: self.disk_ack() });
         }
     }

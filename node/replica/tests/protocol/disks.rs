@@ -49,14 +49,16 @@ fn disk_fault(world: &mut World, per_mille: u64) {
 /// One run with power cuts, also during recoveries, in addition to all other faults.
 fn faulty(seed: u64, modes: &[SyncMode]) -> World {
     let mut choice = Rng::new(seed ^ 0xD15C);
-    let (shards, copies) = (choice.between(1, 2) as u16, choice.between(1, 2));
+    let shards = choice.between(1, 2) as u16;
+    let copies = choice.between(1, 2);
     let data = choice.between(copies, 3) as usize;
     let setup =
         Setup { shards, data, copies: copies as u16, witnesses: 2, drift_ppm: 20_000, failover_after_ms: 150, seed };
     let mut world = World::of_seed(&setup, modes);
     world.sync_ms_max = choice.between(1, 30);
     let (fault_rate, crashes) = pick_fault_profile(&mut world, &mut choice);
-    let (cuts, disk_faults) = (choice.between(3, 15), choice.below(2) * choice.between(2, 20));
+    let cuts = choice.between(3, 15);
+    let disk_faults = choice.below(2) * choice.between(2, 20);
     for _ in 0..2 * SLICES {
         if world.violation.is_some() {
             return world;
@@ -81,7 +83,9 @@ fn faulty(seed: u64, modes: &[SyncMode]) -> World {
 
 /// Returns how many recoveries there were, and how many of them may have lost writes.
 fn run_seeds(modes: &[SyncMode], test: &str) -> (usize, usize) {
-    let (mut acknowledged, mut recoveries, mut inexact) = (0, 0, 0);
+    let mut acknowledged = 0;
+    let mut recoveries = 0;
+    let mut inexact = 0;
     for seed in seeds(SEEDS) {
         let mut world = faulty(seed, modes);
         check_run(seed, &mut world, test);
@@ -171,7 +175,8 @@ fn settled_world(shards: u16, sync: SyncMode) -> World {
 }
 
 fn configure(world: &mut World, change: impl FnOnce(&mut Settings)) {
-    let (if_version, mut settings) = (world.ring().settings_version, world.ring().settings.clone());
+    let if_version = world.ring().settings_version;
+    let mut settings = world.ring().settings.clone();
     change(&mut settings);
     assert!(world.commit(&Command::Configure { if_version, settings }));
 }

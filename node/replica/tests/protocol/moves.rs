@@ -26,7 +26,8 @@ pub fn move_some(world: &mut World, per_mille: u64) {
         return;
     }
     let region = 1 + world.rng.below(2) as usize;
-    let (slots, from) = (slots_of(region), world.owner(region));
+    let slots = slots_of(region);
+    let from = world.owner(region);
     if world.rng.per_mille(200) {
         world.commit(&Command::AbortMove { slots });
     } else {
@@ -92,7 +93,9 @@ fn completed_moves(world: &World) -> usize {
 
 #[test]
 fn no_fault_in_mid_move_loses_a_write_or_leaves_a_slot_to_nobody() {
-    let (mut acknowledged, mut moved, mut commits) = (0, 0, 0);
+    let mut acknowledged = 0;
+    let mut moved = 0;
+    let mut commits = 0;
     for seed in seeds(400) {
         let mut world = faulty(seed);
         check_run(seed, &mut world, "in_mid_move");
@@ -115,7 +118,8 @@ fn moves_without_faults_end_soon_and_close_no_connection() {
         world.run_ms(500);
         for _ in 0..20 {
             let region = 1 + world.rng.below(2) as usize;
-            let (slots, from) = (slots_of(region), world.owner(region));
+            let slots = slots_of(region);
+            let from = world.owner(region);
             let to = ShardId(1 - from.0);
             if !world.ring().has_enough_copies(to) {
                 break;

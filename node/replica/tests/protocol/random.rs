@@ -59,7 +59,8 @@ pub fn fault(world: &mut World, fault_rate: u64, crashes: u64) {
     let count = world.nodes.len() as u64;
     let victim = world.rng.below(count) as usize;
     if world.rng.per_mille(crashes) {
-        let (disk, back_ms) = (world.rng.per_mille(300), world.rng.between(1, 900));
+        let disk = world.rng.per_mille(300);
+        let back_ms = world.rng.between(1, 900);
         if world.nodes[victim].alive {
             world.crash(victim, disk, Some(back_ms * MS));
         }
@@ -169,7 +170,8 @@ pub fn recovers(world: &mut World) -> Result<(), String> {
         }
     }
     let state: Vec<_> = world.nodes.iter().map(|n| (n.alive, n.replica.gate_state(), n.replica.sync_state())).collect();
-    let (ring, unanswered) = (world.ring(), world.unanswered());
+    let ring = world.ring();
+    let unanswered = world.unanswered();
     Err(format!("does not recover: {:?} {state:?} unanswered {unanswered}, {:?}", ring.shards, world.unfinished()))
 }
 
@@ -236,7 +238,11 @@ pub fn check_run(seed: u64, world: &mut World, test: &str) {
 
 #[test]
 fn no_fault_loses_a_write_or_makes_two_primaries_and_every_shard_recovers() {
-    let (mut acknowledged, mut reads, mut epochs, mut steps, mut losses) = (0, 0, 0, 0, 0);
+    let mut acknowledged = 0;
+    let mut reads = 0;
+    let mut epochs = 0;
+    let mut steps = 0;
+    let mut losses = 0;
     let mut commits = 0;
     for seed in seeds(400) {
         let mut world = faulty(seed);
@@ -257,7 +263,8 @@ fn no_fault_loses_a_write_or_makes_two_primaries_and_every_shard_recovers() {
 
 #[test]
 fn planned_work_keeps_every_copy_and_answers_every_write() {
-    let (mut acknowledged, mut handovers) = (0, 0);
+    let mut acknowledged = 0;
+    let mut handovers = 0;
     for seed in seeds(PLANNED_SEEDS) {
         let mut world = planned(seed);
         check_run(seed, &mut world, "planned_work");
@@ -275,7 +282,8 @@ fn planned_work_keeps_every_copy_and_answers_every_write() {
 #[test]
 fn the_same_seed_gives_the_same_run() {
     for seed in 0..20 {
-        let (a, b) = (faulty(seed), faulty(seed));
+        let a = faulty(seed);
+        let b = faulty(seed);
         assert_eq!((a.hash, a.steps), (b.hash, b.steps), "seed {seed}");
     }
 }

@@ -91,7 +91,8 @@ impl<T> Aio<T> {
     /// # Errors
     /// The system does not support AIO, or has reached its limit.
     pub fn new() -> io::Result<Self> {
-        let (event_fd, mut context): (_, c_ulong) = (eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?, 0);
+        let event_fd = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
+        let mut context: c_ulong = 0;
         // SAFETY: the call writes one `aio_context_t`, which is an unsigned long.
         checked(unsafe { libc::syscall(libc::SYS_io_setup, QUEUE_DEPTH, &raw mut context) })?;
         let taken = std::iter::repeat_with(|| None).take(QUEUE_DEPTH).collect();
@@ -125,7 +126,8 @@ impl<T> Aio<T> {
     /// Starts reads. Calls `refused` with the error for each read that cannot start without blocking.
     pub fn begin(&self, reads: Vec<ReadRequest<T>>, mut refused: impl FnMut(T, io::Error)) {
         // The files stay open until their requests are submitted.
-        let (mut requests, mut files) = (Vec::with_capacity(reads.len()), Vec::with_capacity(reads.len()));
+        let mut requests = Vec::with_capacity(reads.len());
+        let mut files = Vec::with_capacity(reads.len());
         for read in reads {
             files.push(Arc::clone(&read.file));
             match self.reserve(read) {
@@ -169,7 +171,9 @@ impl<T> Aio<T> {
 
     /// Collects completion events without blocking, and returns their number.
     fn take_events(&self, events: &mut [Event]) -> io::Result<usize> {
-        let (least, most, to): (c_long, _, _) = (0, events.len(), events.as_mut_ptr());
+        let least: c_long = 0;
+        let most = events.len();
+        let to = events.as_mut_ptr();
         let no_wait = libc::timespec { tv_sec: 0, tv_nsec: 0 };
         // SAFETY: the call writes `most` events at most, and reads one `timespec`.
         checked(unsafe { libc::syscall(libc::SYS_io_getevents, self.context, least, most, to, &raw const no_wait) })
@@ -251,7 +255,8 @@ mod tests {
     #[tokio::test]
     async fn each_read_completes_once_with_its_bytes_or_an_error() {
         let folder = std::env::temp_dir().join(format!("ringmaster-aio-{}", std::process::id()));
-        let (files, aio) = (RealFiles::new(&folder), Aio::new().unwrap());
+        let files = RealFiles::new(&folder);
+        let aio = Aio::new().unwrap();
         let content: Vec<u8> = (0..1_u32 << 14).flat_map(u32::to_le_bytes).collect();
         let mut writer = files.create("file").unwrap();
         writer.write_all(&content).unwrap();
@@ -259,7 +264,9 @@ mod tests {
         writer.drop_cache();
         let file = files.open_direct("file").unwrap();
         let unreadable = Arc::new(File::options().write(true).open(folder.join("file")).unwrap());
-        let (refused, beyond_the_end, span) = (3, 5, |number: usize| number * 900..number * 990 + 1);
+        let refused = 3;
+        let beyond_the_end = 5;
+        let span = |number: usize| number * 900..number * 990 + 1;
         let wanted = |number: usize| ReadRequest {
             file: Arc::clone(if number == refused { &unreadable } else { &file }),
             offset: if number == beyond_the_end { content.len() - 1 } else { span(number).start } as u64,
@@ -267,7 +274,8 @@ mod tests {
             purpose: number,
         };
 
-        let (outcomes, all_done) = (Mutex::new(BTreeMap::new()), tokio::sync::Notify::new());
+        let outcomes = Mutex::new(BTreeMap::new());
+        let all_done = tokio::sync::Notify::new();
         let record = |number, outcome: io::Result<&[u8]>| {
             assert!(outcomes.lock().insert(number, outcome.map(<[u8]>::to_vec)).is_none());
             if outcomes.lock().len() > QUEUE_DEPTH {

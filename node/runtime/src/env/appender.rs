@@ -127,7 +127,9 @@ mod tests {
     #[test]
     fn a_file_has_what_was_flushed_wherever_the_writes_end() {
         let path = std::env::temp_dir().join(format!("ringmaster-appender-{}", std::process::id()));
-        let (mut appender, content, mut end) = (Appender::new(File::create(&path).unwrap()), content(), 0);
+        let mut appender = Appender::new(File::create(&path).unwrap());
+        let content = content();
+        let mut end = 0;
         for (length, flushes) in writes() {
             appender.write_all(&content[end..end + length]).unwrap();
             end += length;
@@ -137,8 +139,8 @@ mod tests {
             }
         }
         appender.sync().unwrap();
-        let (read, is_ext4) =
-            (std::fs::read(&path), rustix::fs::statfs(&path).unwrap().f_type == libc::EXT4_SUPER_MAGIC);
+        let read = std::fs::read(&path);
+        let is_ext4 = rustix::fs::statfs(&path).unwrap().f_type == libc::EXT4_SUPER_MAGIC;
         std::fs::remove_file(path).unwrap();
         assert!(read.unwrap() == content);
         assert!(!(is_ext4 && appender.is_direct_refused), "a run did not begin at a page");
@@ -162,7 +164,8 @@ mod tests {
             let mut read = Vec::new();
             from.read_to_end(&mut read).map(|_| read)
         });
-        let (mut appender, content) = (Appender::new(OwnedFd::from(to).into()), content());
+        let mut appender = Appender::new(OwnedFd::from(to).into());
+        let content = content();
         appender.write_all(&content).and_then(|()| appender.flush()).unwrap();
         assert!(appender.is_direct_refused);
         drop(appender);

@@ -191,7 +191,9 @@ impl DirectoryLocks {
 }
 
 fn lock(directory: &Path, timeout: Duration) -> io::Result<File> {
-    let (file, began, mut has_warned) = (File::open(directory)?, Instant::now(), false);
+    let file = File::open(directory)?;
+    let began = Instant::now();
+    let mut has_warned = false;
     let directory = directory.display();
     loop {
         match file.try_lock() {
@@ -221,7 +223,8 @@ mod tests {
     #[test]
     fn a_file_that_was_read_is_not_kept_once_another_has_its_name() {
         let folder = std::env::temp_dir().join(format!("ringmaster-files-{}", std::process::id()));
-        let (files, mut buffer) = (RealFiles::new(&folder), Vec::new());
+        let files = RealFiles::new(&folder);
+        let mut buffer = Vec::new();
         let write = |name, byte| {
             let mut file = files.create(name).unwrap();
             file.write_all(&[byte; PAGE_BYTES]).and_then(|()| file.flush()).unwrap();

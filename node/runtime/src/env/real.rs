@@ -270,12 +270,14 @@ impl Disk for RealDisk {
     }
 
     fn replace<'a>(&'a self, name: &'a str, bytes: Vec<u8>) -> BoxFuture<'a, io::Result<()>> {
-        let (disk, name) = (self.clone(), name.to_owned());
+        let disk = self.clone();
+        let name = name.to_owned();
         Box::pin(blocking(move || disk.replace_now(&name, &bytes)))
     }
 
     fn append<'a>(&'a self, name: &'a str, bytes: Vec<u8>) -> BoxFuture<'a, io::Result<()>> {
-        let (disk, name) = (self.clone(), name.to_owned());
+        let disk = self.clone();
+        let name = name.to_owned();
         Box::pin(blocking(move || disk.append_now(&name, &bytes)))
     }
 

@@ -106,7 +106,8 @@ impl Announcer {
 
     /// Sets how many subscribers a channel or pattern has at this member.
     pub fn set_count(&self, namespace: Namespace, kind: Kind, name: &[u8], count: usize) {
-        let (group, name) = ((namespace, kind), Arc::<[u8]>::from(name));
+        let group = (namespace, kind);
+        let name = Arc::<[u8]>::from(name);
         let mut state = self.state.lock();
         let counts = state.counts.entry(group).or_default();
         let before = match count {
@@ -294,7 +295,8 @@ impl State {
     fn announcement(&mut self, peer: Holder, is_first: bool) -> Option<Announcement> {
         let peer_state = self.peer_states.get_mut(&peer).filter(|peer_state| peer_state.sent < self.version)?;
         let session = peer_state.session?;
-        let (mut changes, mut bytes) = (BTreeMap::new(), 0);
+        let mut changes = BTreeMap::new();
+        let mut bytes = 0;
         while bytes < BATCH_BYTES_MAX
             && let Some((group @ (namespace, kind), name)) = peer_state.unsent.pop_first()
         {

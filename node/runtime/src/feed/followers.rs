@@ -71,7 +71,8 @@ impl Followers {
         let Some(follower) = followers.get_mut(&from).filter(|follower| follower.session == session) else {
             return false;
         };
-        let (queue, topics) = (follower.queue.get_mut(), BTreeSet::from_iter(topics));
+        let queue = follower.queue.get_mut();
+        let topics = BTreeSet::from_iter(topics);
         queue.last_contact = now;
         if !follower.topics.is_subset(&topics) {
             queue.events.retain(|(namespace, event)| topics.contains(&(*namespace, event.topic())));

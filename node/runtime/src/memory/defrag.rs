@@ -226,7 +226,8 @@ impl Worker {
         }
         self.pinned_bytes = self.pinned_bytes.min(own);
         self.report(|report| report.fragmented_bytes = own);
-        let (all, threads) = (stats().fragmented_bytes, REPORTS.lock().len() as u64);
+        let all = stats().fragmented_bytes;
+        let threads = REPORTS.lock().len() as u64;
         let (divisor, least) = if round.urgency == Urgency::Pressure { GAIN_MIN_UNDER_PRESSURE } else { GAIN_MIN };
         let gain_min = (used_bytes / divisor).max(least);
         let gain = own - self.pinned_bytes;

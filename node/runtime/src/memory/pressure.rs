@@ -122,7 +122,8 @@ struct Headroom {
 
 impl Headroom {
     fn of(reading: &Reading) -> Self {
-        let (limit, margin) = (reading.limit_bytes, margin_of(reading.limit_bytes));
+        let limit = reading.limit_bytes;
+        let margin = margin_of(reading.limit_bytes);
         let for_clients = reading.client_bytes_left.min(limit / CLIENTS_DIVISOR);
         Self { limit, occupied: reading.held_bytes.saturating_add(for_clients), for_clients, margin }
     }
@@ -205,8 +206,10 @@ mod tests {
 
     /// The default container: margins of 25 MiB, and 128 MiB for clients.
     fn reading(held_mib: u64, data_mib: u64) -> Reading {
-        let (held_bytes, data_bytes) = (held_mib * MIB, data_mib * MIB);
-        let (limit_bytes, client_bytes_left) = (1_600 * MIB, 128 * MIB);
+        let held_bytes = held_mib * MIB;
+        let data_bytes = data_mib * MIB;
+        let limit_bytes = 1_600 * MIB;
+        let client_bytes_left = 128 * MIB;
         Reading { now_ms: 0, limit_bytes, held_bytes, client_bytes_left, data_bytes, evicts: true, is_compact: true }
     }
 
@@ -266,7 +269,8 @@ mod tests {
 
     #[test]
     fn memory_that_wavers_at_the_threshold_does_not_renew_the_trial() {
-        let (mut pressure, mut data_mib) = (Pressure::default(), 1_024);
+        let mut pressure = Pressure::default();
+        let mut data_mib = 1_024;
         for held_mib in [1_425, 1_420].repeat(50) {
             data_mib = settle(&mut pressure, data_mib, |_| held_mib).0;
         }
@@ -275,7 +279,9 @@ mod tests {
 
     #[test]
     fn a_replica_that_uses_more_memory_than_its_primary_lowers_the_limit_further_and_keeps_it_when_empty() {
-        let (mut pressure, mut primary_mib, mut decision) = (Pressure::default(), 1_000, Decision::default());
+        let mut pressure = Pressure::default();
+        let mut primary_mib = 1_000;
+        let mut decision = Decision::default();
         for now_ms in (0..10_000).step_by(100) {
             decision = pressure.decide(&Reading { now_ms, ..reading(primary_mib + 460, primary_mib + 60) });
             primary_mib = primary_mib.min(decision.demand.bound(0) / MIB);
@@ -286,7 +292,8 @@ mod tests {
 
     #[test]
     fn without_eviction_the_limit_is_lowered_once_and_writers_get_their_answer_without_delay() {
-        let (mut pressure, full) = (Pressure::default(), Reading { evicts: false, ..reading(1_440, 1_000) });
+        let mut pressure = Pressure::default();
+        let full = Reading { evicts: false, ..reading(1_440, 1_000) };
         let last = (0..10).map(|_| pressure.decide(&full)).last().unwrap();
         assert_eq!(last.demand, Demand { data_bytes_max: Some(957 * MIB), ..Demand::default() });
     }

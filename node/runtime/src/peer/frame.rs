@@ -101,7 +101,8 @@ mod tests {
     #[tokio::test]
     async fn a_numbered_frame_is_encoded_like_a_pair() {
         for length in [0, 127, 128, COPIED_BYTES_MAX + 1] {
-            let (mut written, body) = (Vec::new(), vec![200; length]);
+            let mut written = Vec::new();
+            let body = vec![200; length];
             write_numbered(&mut written, 300, &body).await.unwrap();
             assert_eq!(written, encode_frame(&(300_u64, body)).unwrap());
         }

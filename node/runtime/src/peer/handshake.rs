@@ -281,7 +281,8 @@ mod tests {
             };
             is_open.then_some(matches!(stream, RealStream::Tls(_)))
         };
-        let ([caller, callee], [near, far]) = (sides, connection().await);
+        let [caller, callee] = sides;
+        let [near, far] = connection().await;
         tokio::join!(open(caller, near, Side::Caller), open(callee, far, Side::Callee)).into()
     }
 
@@ -305,7 +306,8 @@ mod tests {
 
     /// Runs a handshake with these version ranges. Returns each side's agreed version or error.
     async fn negotiate(caller: Versions, callee: Versions) -> [Result<u16, String>; 2] {
-        let (env, identity) = (env(), identity());
+        let env = env();
+        let identity = identity();
         let [mut near, mut far] = connection().await;
         let (called, answered) = tokio::join!(
             connect_with_versions(caller, &env, &mut near, &identity, Purpose::Stream),
@@ -328,7 +330,8 @@ mod tests {
             assert_eq!(negotiate(other, one).await, [Ok(agreed), Ok(agreed)], "{other}, {one}");
         }
         let refused = |theirs: &str, ours: &str| Err(format!("it speaks versions {theirs}, this process {ours}"));
-        let (older, newer) = (versions(1, 2), versions(3, 4));
+        let older = versions(1, 2);
+        let newer = versions(3, 4);
         assert_eq!(negotiate(older, newer).await, [refused("3 to 4", "1 to 2"), refused("1 to 2", "3 to 4")]);
     }
 }

@@ -76,7 +76,8 @@ mod tests {
     #[test]
     fn activity_ends_an_idle_sleep_and_prevents_the_next() {
         static ACTIVITY: Activity = Activity::new();
-        let (now, hour) = (Mono::ZERO.plus(IDLE_AFTER * 2), Duration::from_secs(3_600));
+        let now = Mono::ZERO.plus(IDLE_AFTER * 2);
+        let hour = Duration::from_secs(3_600);
         assert!(ACTIVITY.wait_if_idle(now, Duration::ZERO));
         let (wake, woke) = std::sync::mpsc::channel();
         std::thread::spawn(move || wake.send(ACTIVITY.wait_if_idle(now, hour)));

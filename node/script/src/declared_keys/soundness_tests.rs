@@ -129,7 +129,8 @@ impl Generator {
     fn script(&mut self) -> String {
         let mut spaced = String::new();
         self.expand("$SCRIPT", 0, &mut spaced);
-        let (mut script, is_word) = (PROLOGUE.to_owned(), |letter: char| letter.is_alphanumeric() || letter == '_');
+        let mut script = PROLOGUE.to_owned();
+        let is_word = |letter: char| letter.is_alphanumeric() || letter == '_';
         for token in spaced.split(' ') {
             let needs_separator = script.ends_with(is_word) && token.starts_with(is_word);
             script += match self.below(40) {
@@ -178,8 +179,10 @@ impl Host for KeyCheck {
 #[test]
 fn accepted_scripts_use_only_their_declared_keys() {
     let limits = Limits { memory_bytes_max: 64 << 20, is_strict: false };
-    let (interpreter, mut generator) = (Interpreter::new(limits).unwrap(), Generator(1));
-    let (mut accepted, mut straying) = (0, 0);
+    let interpreter = Interpreter::new(limits).unwrap();
+    let mut generator = Generator(1);
+    let mut accepted = 0;
+    let mut straying = 0;
     for _ in 0..30_000 {
         let source = generator.script();
         let Ok(script) = interpreter.compile(&script_id(source.as_bytes()), source.as_bytes()) else { continue };

@@ -77,7 +77,8 @@ fn log(call: &mut Call<'_>) -> ValueResult<()> {
             call.stringify(number);
         }
     }
-    let (state, (args, _, mut out)) = (call.state, call.with_buffer());
+    let state = call.state;
+    let (args, _, mut out) = call.with_buffer();
     for number in 2..=args.len() {
         for part in [if number > 2 { b" ".as_slice() } else { b"" }, args.string(number)?] {
             let room = LOG_BYTES_MAX - out.len();

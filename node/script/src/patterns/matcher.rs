@@ -294,9 +294,11 @@ fn escape_has(name: u8, byte: u8) -> bool {
     /// For each byte, bit `n` tells whether the class with the name `b'A' + n` contains it.
     #[allow(clippy::indexing_slicing, reason = "the compiler evaluates this")]
     static CLASSES: [u64; 256] = {
-        let (mut classes, mut at) = ([0; 256], 0);
+        let mut classes = [0; 256];
+        let mut at = 0;
         while at < 256 * 64 {
-            let (byte, bit) = (at / 64, at % 64);
+            let byte = at / 64;
+            let bit = at % 64;
             classes[byte] |= (named_class_has(b'A' + bit as u8, byte as u8) as u64) << bit;
             at += 1;
         }

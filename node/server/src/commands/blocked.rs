@@ -75,9 +75,12 @@ pub(crate) fn execute(
     // Subscribe to role changes before reading the role, so that no loss of the role is missed.
     client.listen_to_role();
     let ticket = shared.gate.ticket(access);
-    let (protocol, db) = (reply.protocol(), session.db);
-    let (mut waiter, is_permitted) = (None, session.permission_check(shared, spec));
-    let (mut timeout, mut is_resolved) = (None, false);
+    let protocol = reply.protocol();
+    let db = session.db;
+    let mut waiter = None;
+    let is_permitted = session.permission_check(shared, spec);
+    let mut timeout = None;
+    let mut is_resolved = false;
     let gated = gated::run_gated(thread, session, access, slot, moment, reply, |ctx, reply| {
         let attempt = shared.engine.execute_or_wait(spec, args, ctx, reply, |resolved_args| {
             is_resolved = !std::ptr::eq(resolved_args, args);

@@ -271,7 +271,8 @@ impl<'a> Request<'a> {
                 log_duration(thread, &session.client, (spec, args), took, moment);
             }
         }
-        let (replied, reply_bytes) = (reply.as_bytes().get(mark..).unwrap_or_default(), reply.bytes_from(mark));
+        let replied = reply.as_bytes().get(mark..).unwrap_or_default();
+        let reply_bytes = reply.bytes_from(mark);
         if thread.shared.command_logs.may_be_long(session.request.bytes.max(reply_bytes)) && is_logged {
             log_sizes(thread, &session.client, (spec, args), (session.request.bytes, reply_bytes), moment);
         }

@@ -122,7 +122,8 @@ impl Diversion {
     pub(crate) fn redirect(thread: &Thread, client: &Client, slot: Slot) -> Self {
         let Some(topology) = thread.rings.newest() else { return Self::Refuse(NO_RING) };
         let Some(owner) = topology.owner_of(slot) else { return Self::Refuse(NOT_SERVED) };
-        let (me, primary) = (thread.shared.holder, owner.primary);
+        let me = thread.shared.holder;
+        let primary = owner.primary;
         match &owner.endpoint {
             // The ring already names this member as primary, and the gate is about to catch up.
             _ if primary == me => Self::Park,

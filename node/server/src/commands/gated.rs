@@ -75,7 +75,8 @@ pub(crate) fn run_gated_with_session(
 ) -> RequestOutcome {
     let gate = &thread.shared.gate;
     let ticket = gate.ticket(access);
-    let (verdict, ignores_restore) = (Cell::new(None), session.request.ignores_restore);
+    let verdict = Cell::new(None);
+    let ignores_restore = session.request.ignores_restore;
     let permit = |asked: ringmaster_engine::Access| {
         // The engine knows whether the command writes; the session knows whether a replica may answer its reads.
         let needed = match gate_access(asked) {

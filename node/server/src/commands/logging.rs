@@ -57,11 +57,13 @@ pub(crate) fn log_end_of_wait<'a>(
     args: impl Iterator<Item = &'a [u8]>,
     reply_bytes: usize,
 ) {
-    let (logs, request) = (&thread.shared.command_logs, &session.request);
+    let logs = &thread.shared.command_logs;
+    let request = &session.request;
     if !logs.wants(request.took_before_wait) && !logs.may_be_long(request.bytes.max(reply_bytes)) {
         return;
     }
-    let (args, moment) = (args.collect::<Vec<_>>(), Moment::read());
+    let args = args.collect::<Vec<_>>();
+    let moment = Moment::read();
     let Some(spec) = args.first().and_then(|name| lookup(name)) else { return };
     log_duration(thread, &session.client, (spec, &args), request.took_before_wait, moment);
     log_sizes(thread, &session.client, (spec, &args), (request.bytes, reply_bytes), moment);
@@ -94,7 +96,8 @@ pub(super) fn log_script_call(
 }
 
 fn origin(client: &Client, moment: Moment) -> Origin {
-    let (addr, name) = (client.addr.to_string(), client.names.lock().name.clone());
+    let addr = client.addr.to_string();
+    let name = client.names.lock().name.clone();
     Origin { unix_s: moment.wall.0 / 1_000, addr, name }
 }
 

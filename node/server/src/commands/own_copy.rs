@@ -30,7 +30,8 @@ pub(super) fn read(
     moment: Moment,
     reply: &mut ReplyBuf,
 ) -> Option<RequestOutcome> {
-    let (shared, cluster_mode) = (&thread.shared, thread.config.cluster_mode);
+    let shared = &thread.shared;
+    let cluster_mode = thread.config.cluster_mode;
     if !spec.suits_any_copy(args) {
         return None;
     }
@@ -40,7 +41,8 @@ pub(super) fn read(
     }
     shared.gate.record_reader();
     shared.clock.record_use(moment.now);
-    let (ticket, mark) = (shared.gate.ticket(Access::AnyCopyRead), reply.len());
+    let ticket = shared.gate.ticket(Access::AnyCopyRead);
+    let mark = reply.len();
     let may_read = || admission(thread, slot, Access::AnyCopyRead, moment.now) == Admission::Yes;
     let permit = |needed| needed == ringmaster_engine::Access::Read && may_read();
     let fetches = shared.engine.tier.is_attached().then(|| session.fetches());
@@ -53,7 +55,8 @@ pub(super) fn read(
         return (session.waits_for_tier() && may_read()).then_some(RequestOutcome::Parked);
     };
     // The reply waits until what it shows is committed (rule R10).
-    let (answer, is_replica) = (shared.gate.answer(&ticket, after, boot_now()), ticket.kind == TicketKind::ReplicaRead);
+    let answer = shared.gate.answer(&ticket, after, boot_now());
+    let is_replica = ticket.kind == TicketKind::ReplicaRead;
     match answer {
         Answer::Rerun | Answer::Close => {
             reply.truncate(mark);

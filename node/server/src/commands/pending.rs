@@ -425,7 +425,8 @@ mod tests {
     /// The status of a read that ran on a primary, optionally followed by a write, and whose reply is first checked
     /// after another member has taken over.
     fn read_that_lost_its_lease(with_write: bool) -> HoldStatus {
-        let (gate, mut replies) = (Gate::default(), Replies::new());
+        let gate = Gate::default();
+        let mut replies = Replies::new();
         let _woken = gate.publish(&primary());
         hold(&mut replies, &gate, Access::Read, 1);
         if with_write {
@@ -443,7 +444,8 @@ mod tests {
 
     #[test]
     fn queued_reads_stay_valid_when_the_role_is_lost() {
-        let (gate, mut replies) = (Gate::default(), Replies::new());
+        let gate = Gate::default();
+        let mut replies = Replies::new();
         let _woken = gate.publish(&primary());
         for (access, after) in [(Access::Write, 1), (Access::Read, 1), (Access::Write, 2)] {
             hold(&mut replies, &gate, access, after);
@@ -460,7 +462,9 @@ mod tests {
     #[test]
     fn only_writes_are_timed_and_the_timing_ends_when_the_reply_is_released() {
         for (access, is_write) in [(Access::Read, false), (Access::Write, true)] {
-            let (gate, mut replies, longest) = (Gate::default(), Replies::new(), LongestWrites::default());
+            let gate = Gate::default();
+            let mut replies = Replies::new();
+            let longest = LongestWrites::default();
             let _woken = gate.publish(&primary());
             hold(&mut replies, &gate, access, 1);
             assert!(matches!(replies.release_ready(&gate, Mono(0), &longest), HoldStatus::Waiting(..)));

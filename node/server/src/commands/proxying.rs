@@ -109,7 +109,8 @@ pub(super) fn may_apply(thread: &Thread, session: &Session, spec: &CommandSpec) 
 /// Decides how a request reaches the members that execute it. Returns `None` if this member should execute it directly.
 pub(super) fn plan(call: Call<'_>, protocol: Protocol) -> Result<Option<PooledPlan>, Diversion> {
     let Call { thread, session, spec, args, now, .. } = call;
-    let (topology, request) = (thread.rings.newest(), TxnCommand { spec, args });
+    let topology = thread.rings.newest();
+    let request = TxnCommand { spec, args };
     let transport = match topology.as_deref() {
         topology if session.peer.at_proxy_port => transport(thread, session, request, topology),
         Some(topology) if one_server::has_pool(thread, topology) => {
@@ -237,8 +238,9 @@ fn may_overtake(spec: &CommandSpec, args: &[&[u8]]) -> bool {
 /// The client's current settings. They are usually unchanged since its last request, and then are reused.
 pub(crate) fn client_settings(thread: &Thread, session: &mut Session, protocol: Protocol) -> Rc<ClientSettings> {
     let user = session.identity.has_authenticated().then(|| session.identity.full_user_name());
-    let (db, touches, rejects_when_throttled) =
-        (session.db.number(), session.touches, session.peer.rejects_when_throttled);
+    let db = session.db.number();
+    let touches = session.touches;
+    let rejects_when_throttled = session.peer.rejects_when_throttled;
     if let Some(settings) = &session.proxy.settings
         && (settings.user.as_deref(), settings.protocol, settings.db, settings.writer)
             == (user, protocol, db, session.writer)

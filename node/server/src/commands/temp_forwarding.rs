@@ -16,7 +16,8 @@ use crate::state::topology::Topology;
 
 /// Whether this member should forward a request to the primary of `slot` after a handover, instead of redirecting.
 pub(crate) fn should_forward(thread: &Thread, session: &Session, topology: &Topology, slot: Slot) -> bool {
-    let (shared, now) = (&thread.shared, boot_now());
+    let shared = &thread.shared;
+    let now = boot_now();
     let handovers = &shared.handovers;
     record_ring(thread, topology);
     let is_recent = |at: Mono| {

@@ -540,7 +540,8 @@ impl Connection {
         if self.input.unparsed() > 0 {
             self.replies.prepare();
         }
-        let (mut requests, bytes_before) = (0, self.replies.mark());
+        let mut requests = 0;
+        let bytes_before = self.replies.mark();
         while !self.ending {
             if self.replies.is_void() {
                 // An invalidated reply is replaced by executing its request again, which must not observe the effects
@@ -628,8 +629,11 @@ impl Connection {
     /// Breaks if the client exceeds its memory limits. If all clients together exceed theirs, other clients may be
     /// disconnected.
     fn check_sizes(&mut self) -> ControlFlow<()> {
-        let (limits, output) = (self.thread.limits(), self.output_limit());
-        let (query, query_held, replies) = (self.input.bytes(), self.input.held_bytes(), self.replies.bytes());
+        let limits = self.thread.limits();
+        let output = self.output_limit();
+        let query = self.input.bytes();
+        let query_held = self.input.held_bytes();
+        let replies = self.replies.bytes();
         let multi = self.session.held_bytes().saturating_add(self.session.proxy.held_bytes());
         let blocked = if let Front::Blocked { wait, .. } = &self.front { wait.held_bytes() } else { 0 };
         let held = query_held.saturating_add(self.replies.held_bytes()).saturating_add(multi).saturating_add(blocked);

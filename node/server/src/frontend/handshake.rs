@@ -66,7 +66,8 @@ pub(super) async fn refuse(stream: ClientStream) {
 
 /// Replies to every request with the TLS error. Most libraries send some setup requests first, and hide their errors.
 async fn reject_requests(mut stream: ClientStream) -> io::Result<()> {
-    let (limits, mut input) = (ParseLimits::AUTHENTICATED.unauthenticated(), Input::new());
+    let limits = ParseLimits::AUTHENTICATED.unauthenticated();
+    let mut input = Input::new();
     loop {
         stream.readable().await?;
         match stream.try_read_buf(input.read_buffer()) {

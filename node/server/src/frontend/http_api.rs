@@ -118,7 +118,8 @@ impl Api {
     /// Authenticates the session as the request's user. Without credentials the user is `default`, as for RESP.
     async fn authorize(&mut self, headers: &HeaderMap) -> Result<(), Failure> {
         let thread = Rc::clone(&self.adapter.thread);
-        let (given, version) = (headers.get(header::AUTHORIZATION), thread.shared.acl.version());
+        let given = headers.get(header::AUTHORIZATION);
+        let version = thread.shared.acl.version();
         if self.authorized.as_ref().is_none_or(|(last, at)| (last.as_ref(), *at) != (given, version)) {
             self.authorized = None;
             self.adapter.session.reset_login(&thread.shared.acl);

@@ -106,7 +106,8 @@ pub fn start(config: ServeConfig, shared: Arc<Shared>) -> Result<ServeHandle, Se
     let proxy = listen_on_proxy_port(ip, config.proxy_port)?;
     let proxy_port = proxy.as_ref().and_then(|listener| listener.local_addr().ok()).map(|at| at.port());
     let ports = Arc::new(ProtocolPorts::new(ip, &config)?);
-    let (memcached_port, http_api_port) = (ports.memcached.fixed(), ports.http_api.fixed());
+    let memcached_port = ports.memcached.fixed();
+    let http_api_port = ports.http_api.fixed();
     let threads = Vec::with_capacity(count);
     let mut handle = ServeHandle { port: config.client_port, proxy_port, memcached_port, http_api_port, stop, threads };
     let parts = shared.stats.of_threads(count).iter().zip(shared.hub.signals(count));
@@ -455,10 +456,12 @@ async fn invalidate_moved_keys(thread: Rc<Thread>) {
 /// Closes idle and stalled connections, and computes the per-second rates.
 async fn sweep(thread: Rc<Thread>) {
     let shared = &thread.shared;
-    let (mut before, mut totals_before): (Mono, Totals) = (boot_now(), shared.stats.totals());
+    let mut before: Mono = boot_now();
+    let mut totals_before: Totals = shared.stats.totals();
     loop {
         tokio::time::sleep(SWEEP_INTERVAL).await;
-        let (now, totals) = (boot_now(), shared.stats.totals());
+        let now = boot_now();
+        let totals = shared.stats.totals();
         shared.rates.update(&totals_before, &totals, now.ms_since(before));
         shared.memory.sample_peak(shared.engine.used_bytes());
         for (bucket, used) in shared.engine.bucket_uses() {

@@ -256,7 +256,8 @@ impl Connection {
         let reply = match request {
             Err(error) => error,
             Ok(Request::Retrieve { operation, keys }) => {
-                let (first, end) = (start + text.len() - keys.len(), start + text.len());
+                let first = start + text.len() - keys.len();
+                let end = start + text.len();
                 if Words(text).nth(1).is_some() {
                     let command = operation.command();
                     self.retrieval = Some(Retrieval { command, head: start..first, keys: first..end });
@@ -295,7 +296,8 @@ impl Connection {
         ahead: &mut KeysAhead<'_>,
     ) -> Result<(), &'static str> {
         let key = key_of(operation).ok_or("CLIENT_ERROR error decoding key")?;
-        let (located, command) = (ahead.locate(&key), operation.command().as_bytes());
+        let located = ahead.locate(&key);
+        let command = operation.command().as_bytes();
         let token = if matches!(data, ValueBlock::Block(_)) { self.refills.take(&key) } else { None };
         let step = match data {
             ValueBlock::None => self.adapter.add_for_key(located, &[command, &key, text]),

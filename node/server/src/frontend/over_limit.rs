@@ -55,7 +55,8 @@ pub(super) async fn serve(thread: Rc<Thread>, socket: TcpStream, peer: SocketAdd
 fn register(thread: &Thread, socket: &TcpStream, peer: SocketAddr) -> Option<Registration> {
     let shared = &thread.shared;
     thread.rings.newest().filter(|topology| shared.secrets.is_some() && topology.ring.members.len() > 1)?;
-    let (local, forwarded_max) = (socket.local_addr().ok()?, thread.limits().forwarded_max());
+    let local = socket.local_addr().ok()?;
+    let forwarded_max = thread.limits().forwarded_max();
     let registration = shared.registry.admit_as_forwarded(peer, local, shared.clock.now_ms(), forwarded_max)?;
     registration.client.is_unlisted.store(true, Ordering::Relaxed);
     Some(registration)
@@ -77,7 +78,8 @@ async fn first_request(stream: &mut ClientStream) -> io::Result<Input> {
 }
 
 fn is_introduction(thread: &Thread, input: &Input) -> bool {
-    let (shared, args) = (&thread.shared, input.args().collect::<Vec<_>>());
+    let shared = &thread.shared;
+    let args = input.args().collect::<Vec<_>>();
     let [b"CLIENT", b"FORWARDED", _, signed @ ..] = args.as_slice() else { return false };
     shared.secrets.as_ref().is_some_and(|secrets| Introduction::read(signed, shared.holder, secrets).is_some())
 }

@@ -78,7 +78,8 @@ impl ProtocolPort {
 impl ProtocolPorts {
     /// Opens the ports that are always open.
     pub(crate) fn new(ip: IpAddr, config: &ServeConfig) -> Result<Self, ServeError> {
-        let (mut open, mut always_open) = (BTreeMap::new(), Vec::new());
+        let mut open = BTreeMap::new();
+        let mut always_open = Vec::new();
         let mut begin = |port: ProtocolPort| {
             let Some(address) = port.fixed().map(|port| SocketAddr::new(ip, port)) else { return Ok(port) };
             let failed = |source| ServeError::Listen { address, source };
@@ -88,7 +89,8 @@ impl ProtocolPorts {
             always_open.push(listener);
             Ok::<_, ServeError>(ProtocolPort::At(port))
         };
-        let (memcached, http_api) = (begin(config.memcached_port)?, begin(config.http_api_port)?);
+        let memcached = begin(config.memcached_port)?;
+        let http_api = begin(config.http_api_port)?;
         let sentinel = begin(config.sentinel.as_ref().map_or(ProtocolPort::None, |it| ProtocolPort::At(it.port)))?;
         Ok(Self { ip, memcached, http_api, sentinel, open: Mutex::new(open), _always_open: always_open })
     }
@@ -155,7 +157,8 @@ impl ProtocolPorts {
         };
         open.insert(port, Arc::downgrade(&shared));
         let listener = TcpListener::from_std(shared.try_clone()?)?;
-        let (thread, task_kind) = (Rc::clone(thread), kind.clone());
+        let thread = Rc::clone(thread);
+        let task_kind = kind.clone();
         let task = spawn_local(async move {
             let _held = shared;
             accept_each(&listener, |socket, peer| {

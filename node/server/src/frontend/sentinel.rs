@@ -37,7 +37,9 @@ pub(super) async fn serve(thread: Rc<Thread>, stream: ClientStream, registration
 }
 
 async fn answer_all(mut session: SentinelSession<'_>, mut socket: Socket) -> io::Result<()> {
-    let (mut input, mut parser, mut reply) = (Vec::new(), RequestParser::new(), ReplyBuf::new(Protocol::Resp2));
+    let mut input = Vec::new();
+    let mut parser = RequestParser::new();
+    let mut reply = ReplyBuf::new(Protocol::Resp2);
     while !session.has_ended {
         let mut limited = (&mut socket).take(READ_BYTES);
         session.has_ended = tokio::select! {

@@ -101,7 +101,8 @@ async fn run_session(
     let signer = Signer::of(thread, &port_name).ok_or(TicketError::Forged)?;
     let mut ticket = (!ticket.is_empty()).then(|| signer.verify(ticket, wall_now_ms()).map(Box::new)).transpose()?;
     drop(payload);
-    let (mut stream, mut input) = (ClientStream::Sidecar(Rc::clone(link)), Vec::new());
+    let mut stream = ClientStream::Sidecar(Rc::clone(link));
+    let mut input = Vec::new();
     while input.len() < doubtful_bytes {
         let read = |cx: &mut Context<'_>| {
             stream.poll_read_buf(cx, &mut input).map(|read| read.ok().filter(|count| *count > 0))
@@ -118,7 +119,8 @@ async fn run_session(
     }
     let parts = (Rc::clone(link), Rc::clone(thread), client);
     let sidecar = Rc::new(Sidecar::new(parts, port_name, ticket.as_deref(), has_former));
-    let (thread, for_session) = (Rc::clone(thread), Rc::clone(&sidecar));
+    let thread = Rc::clone(thread);
+    let for_session = Rc::clone(&sidecar);
     let start = Start { thread, stream, registration, sidecar: for_session, address, ticket, input, doubtful_bytes };
     let mut session: Pin<Box<dyn Future<Output = _>>> = match port {
         Port::Resp => Box::pin(Connection::serve_sidecar(start)),
@@ -157,7 +159,8 @@ async fn receive<T>(
 /// Tells a sidecar which processes serve clients, for as long as this member is one that stays.
 async fn watch(thread: &Thread, link: &Link, client: &Client) {
     client.is_unlisted.store(true, Ordering::Relaxed);
-    let (mut rings, mut sent) = (thread.shared.rings.get().cloned(), None);
+    let mut rings = thread.shared.rings.get().cloned();
+    let mut sent = None;
     while let Some(topology) = thread.rings.newest().filter(|it| takes_clients(&it.ring, thread.shared.holder.member)) {
         let is_new = sent.replace(topology.ring.epoch) != Some(topology.ring.epoch);
         link.send(Kind::Members, &if is_new { serving_processes(&topology.ring) } else { Vec::new() });

@@ -175,7 +175,8 @@ impl Input {
 
     /// Calls `locate` for each parsed request's first argument after the command name, which is usually the key.
     pub(crate) fn locate_ahead(&mut self, locate: impl Fn(&[u8]) -> KeyLocation) {
-        let (mut start, mut ranges) = (self.at, self.ranges.get(self.ranges_at..).unwrap_or_default());
+        let mut start = self.at;
+        let mut ranges = self.ranges.get(self.ranges_at..).unwrap_or_default();
         for request in &mut self.ahead {
             let Some((own, tail)) = ranges.split_at_checked(request.args.unwrap_or(0)) else { return };
             let key = own.get(1).and_then(|key| self.buf.get(start..)?.get(key.clone()));
@@ -192,9 +193,11 @@ impl Input {
     /// For each parsed request with arguments after its key: the key's location, and the first and last of those
     /// arguments.
     pub(crate) fn elements_ahead(&self) -> impl Iterator<Item = (KeyLocation, [&[u8]; 2])> {
-        let (mut start, mut ranges) = (self.at, self.ranges.get(self.ranges_at..).unwrap_or_default());
+        let mut start = self.at;
+        let mut ranges = self.ranges.get(self.ranges_at..).unwrap_or_default();
         self.ahead.iter().filter_map(move |request| {
-            let ((own, tail), bytes) = (ranges.split_at_checked(request.args?)?, self.buf.get(start..)?);
+            let (own, tail) = ranges.split_at_checked(request.args?)?;
+            let bytes = self.buf.get(start..)?;
             (start, ranges) = (start.saturating_add(request.len), tail);
             Some((request.located?, [bytes.get(own.get(2)?.clone())?, bytes.get(own.last()?.clone())?]))
         })
@@ -555,7 +558,9 @@ mod tests {
     /// Reads and executes a request as a connection does, in reads of at most `read_bytes_max` bytes. Returns the
     /// number of reads, and how many bytes were in the buffer each time that it grew.
     fn receive(input: &mut Input, mut request: &[u8], read_bytes_max: usize) -> (usize, usize) {
-        let (mut reads, mut copied_bytes, mut taken) = (0, 0, 0);
+        let mut reads = 0;
+        let mut copied_bytes = 0;
+        let mut taken = 0;
         while !request.is_empty() {
             input.presize();
             let capacity = input.buf.capacity();

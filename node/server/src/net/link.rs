@@ -184,7 +184,8 @@ impl Link {
     }
 
     pub(super) fn poll_read_buf(&self, cx: &mut Context<'_>, into: &mut Vec<u8>) -> Poll<io::Result<usize>> {
-        let (state, before) = (&mut *self.0.borrow_mut(), into.len());
+        let state = &mut *self.0.borrow_mut();
+        let before = into.len();
         into.append(&mut std::mem::take(&mut state.input));
         while into.len() == before && !state.is_closed {
             ready!(state.poll_decode(cx, into));
@@ -208,7 +209,8 @@ impl Link {
     /// Queues the start of the concatenation of `parts`, and returns its length.
     pub(super) fn try_write<'a>(&self, parts: impl Iterator<Item = &'a [u8]>) -> io::Result<usize> {
         let state = &mut *self.0.borrow_mut();
-        let (kind, mut count) = (if let Phase::Serving = state.phase { Kind::Data } else { Kind::Carry }, 0);
+        let kind = if let Phase::Serving = state.phase { Kind::Data } else { Kind::Carry };
+        let mut count = 0;
         for part in parts.filter(|part| !part.is_empty()) {
             if state.output.len() >= CHUNK_BYTES_MAX {
                 break;

@@ -52,7 +52,8 @@ impl Join {
     pub(crate) fn apply(&self, replies: &[&[u8]]) -> Vec<u8> {
         let all = || replies.iter().copied();
         let first = all().next().unwrap_or_default();
-        let (error, success) = (all().find(|reply| is_error(reply)), all().find(|reply| !is_error(reply)));
+        let error = all().find(|reply| is_error(reply));
+        let success = all().find(|reply| !is_error(reply));
         let are_arrays = first.starts_with(b"*");
         match (self, error) {
             (Self::Plain(Merge::AnySuccess), _) => success.unwrap_or(first).to_vec(),
@@ -151,7 +152,10 @@ pub(super) fn number(reply: &[u8]) -> i64 {
 /// The elements of an array.
 pub(super) fn elements(array: &[u8]) -> Vec<&[u8]> {
     let begin = array.iter().position(|byte| *byte == b'\n').map_or(array.len(), |end| end.saturating_add(1));
-    let (mut frames, mut elements, mut first, mut at) = (ReplyFramer::default(), Vec::new(), begin, begin);
+    let mut frames = ReplyFramer::default();
+    let mut elements = Vec::new();
+    let mut first = begin;
+    let mut at = begin;
     while let Ok(Some(piece)) = frames.next(array.get(at..).unwrap_or_default()) {
         at = at.saturating_add(piece.len);
         if piece.ends {

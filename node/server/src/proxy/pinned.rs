@@ -269,8 +269,8 @@ impl PinnedConnection {
             |upstream: &Upstream| primary.as_ref().is_some_and(|(holder, ..)| Some(*holder) != upstream.holder);
         if self.upstream.as_ref().is_some_and(is_former) {
             if self.unsent > self.answered {
-                let (ring, former) =
-                    (topology.as_deref().map(|it| &*it.ring), self.upstream.as_ref().and_then(|it| it.holder));
+                let ring = topology.as_deref().map(|it| &*it.ring);
+                let former = self.upstream.as_ref().and_then(|it| it.holder);
                 self.reply_timeout
                     .get_or_insert_with(|| Box::pin(tokio::time::sleep(former_reply_timeout(ring, former))));
             } else {
@@ -290,8 +290,8 @@ impl PinnedConnection {
             return ControlFlow::Break(());
         }
         if !self.to_client.is_empty() {
-            let (waiting, all_clients_bytes) =
-                (self.input.count_waiting(&self.limits), self.thread.shared.registry.memory_bytes());
+            let waiting = self.input.count_waiting(&self.limits);
+            let all_clients_bytes = self.thread.shared.registry.memory_bytes();
             self.reads_ahead = self.thread.limits().can_queue(waiting, self.input.bytes(), all_clients_bytes);
         }
         // A client that waits for a reply, or for messages, is not idle.
@@ -417,7 +417,8 @@ impl PinnedConnection {
 
     /// Counts the connection's buffers as client memory, as for any other client.
     fn record_memory(&self) {
-        let (query, replies) = (self.input.bytes().saturating_add(self.unwritten_bytes()), self.unread_bytes());
+        let query = self.input.bytes().saturating_add(self.unwritten_bytes());
+        let replies = self.unread_bytes();
         let connections = self.upstream.as_ref().map_or(0, Upstream::held_bytes);
         let connections = connections.saturating_add(self.overlap.as_ref().map_or(0, Overlap::held_bytes));
         let unread = self.to_client.capacity().saturating_add(self.message_bytes);

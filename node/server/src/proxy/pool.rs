@@ -262,7 +262,8 @@ impl Pool {
             connections.retain(|other| !Rc::ptr_eq(other, &connection));
         }
         self.open.borrow_mut().retain(|_, connections| !connections.is_empty());
-        let (sent, queue) = (connection.sent.get(), connection.queue.take());
+        let sent = connection.sent.get();
+        let queue = connection.queue.take();
         let refusals = match end {
             End::NotExecuted | End::Refused(_) | End::Lost if !queue.is_empty() => {
                 self.record_failure(connection.to, &end, shared.ring().as_deref())
@@ -349,11 +350,16 @@ fn dial(
 async fn transfer(pool: &Pool, connection: &PooledConnection, upstream: Upstream, shared: &Shared) -> End {
     let mut upstream = Some(upstream);
     let mut rings = shared.rings.get().cloned();
-    let (mut reply, mut reply_timeout, mut is_proven) = (Vec::new(), None, false);
-    let (mut is_former, mut waits_for_tls, is_admin) = (false, false, connection.sharing == Sharing::Admin);
+    let mut reply = Vec::new();
+    let mut reply_timeout = None;
+    let mut is_proven = false;
+    let mut is_former = false;
+    let mut waits_for_tls = false;
+    let is_admin = connection.sharing == Sharing::Admin;
     // How many replies the oldest part has had.
     let mut replies = 0;
-    let (mut idle, mut was_used) = (std::pin::pin!(tokio::time::sleep(IDLE_TIMEOUT)), false);
+    let mut idle = std::pin::pin!(tokio::time::sleep(IDLE_TIMEOUT));
+    let mut was_used = false;
     let options = ReplyOptions { protocol: connection.settings.protocol, is_silent: false };
     let holds_data = |ring: &Ring| connection.to.is_some_and(|to| is_in_sync(ring, to));
     let was_in_sync = shared.ring().is_some_and(|ring| holds_data(&ring));

@@ -422,7 +422,10 @@ mod tests {
 
     #[test]
     fn requests_with_another_ring_or_settings_wait_for_earlier_ones() {
-        let (caller, current, next, plain) = (caller(), settings(true), settings(false), Constraints::default());
+        let caller = caller();
+        let current = settings(true);
+        let next = settings(false);
+        let plain = Constraints::default();
         assert!(caller.try_begin(RingEpoch(1), &current, plain));
         let proxied = ProxiedRequest::new(&caller, &current, Vec::new(), Join::ONE);
         assert!(
@@ -435,7 +438,9 @@ mod tests {
 
     #[test]
     fn a_slow_request_overlaps_only_with_later_ones_to_its_primary() {
-        let (caller, settings, ring) = (caller(), settings(true), RingEpoch(1));
+        let caller = caller();
+        let settings = settings(true);
+        let ring = RingEpoch(1);
         let to = |member, is_slow| {
             let primary = Holder { member: ringmaster_ring::MemberId(member), boot: ringmaster_ring::BootId(1) };
             Constraints { primary: Some(primary), is_slow, ..Constraints::default() }
@@ -463,7 +468,8 @@ mod tests {
     #[test]
     fn a_part_follows_its_shard_and_never_writes_to_another() {
         let mut ring = ringmaster_runtime::fixture::ring_with_slot_migration(ShardId(0));
-        let (slot, shard) = (Target::Slot(Slot::FIRST), Target::Shard(ShardId(0), Slot::FIRST));
+        let slot = Target::Slot(Slot::FIRST);
+        let shard = Target::Shard(ShardId(0), Slot::FIRST);
         let parts = [Part::new(slot, &[], false), Part::new(shard, &[], true), Part::new(shard, &[], false)];
         ring.shards.get_mut(&ShardId(0)).unwrap().slots = vec![ringmaster_ring::SlotRange::new(100, 200).unwrap()];
         assert_eq!(parts.each_ref().map(|part| part.slot_by(Some(&ring))), [0, 100, 100].map(Slot::new));

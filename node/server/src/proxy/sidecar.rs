@@ -278,7 +278,8 @@ impl Sidecar {
 
     fn merge(&self, state: &mut State, carried: &[u8], has_ended: bool) {
         let Merge::Carrying { until } = &mut state.merge else { return };
-        let (carry, now) = (&self.client.mail.carry, boot_now());
+        let carry = &self.client.mail.carry;
+        let now = boot_now();
         if !carry.receive(carried).is_ok_and(|bytes| bytes <= self.thread.shared.pubsub.backlog_bytes_max()) {
             self.client.request_close();
         }

@@ -70,7 +70,8 @@ pub(crate) async fn follow(thread: Rc<Thread>) {
 /// Keeps the list of the source's servers up to date. It never returns.
 async fn discover(thread: &Thread) {
     let following = &thread.shared.following;
-    let (mut source, mut is_due) = (None::<Arc<Source>>, true);
+    let mut source = None::<Arc<Source>>;
+    let mut is_due = true;
     loop {
         let url = thread.shared.ring().and_then(|ring| ring.settings.following.as_ref()?.url.parse::<SourceUrl>().ok());
         if let Some(url) = url.filter(|url| source.as_ref().is_none_or(|source| source.url() != url)) {

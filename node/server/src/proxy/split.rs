@@ -20,9 +20,12 @@ pub(crate) fn request(request: TxnCommand<'_>, is_read: bool) -> (Vec<Part>, Joi
 /// Splits a transaction into one transaction per slot. The commands on one key therefore keep their order, and are
 /// executed together or not at all.
 pub(crate) fn transaction(commands: &[TxnCommand<'_>]) -> (Vec<Part>, Join) {
-    let (mut parts, mut part_of_slot, mut joins) = (Vec::new(), BTreeMap::new(), Vec::new());
+    let mut parts = Vec::new();
+    let mut part_of_slot = BTreeMap::new();
+    let mut joins = Vec::new();
     for command in commands {
-        let ((pieces, join), mut answers) = (by_slot(*command), Vec::new());
+        let (pieces, join) = by_slot(*command);
+        let mut answers = Vec::new();
         for (slot, args) in pieces {
             let number = *part_of_slot.entry(slot).or_insert_with(|| {
                 parts.push(Part::new(Target::Slot(slot), &[b"MULTI"], false));

@@ -489,7 +489,8 @@ mod tests {
 
     /// A connection whose greeting counts as answered, and that has no socket yet.
     fn greeted() -> Upstream {
-        let (state, begun) = (ConnectionState::default(), Requests::default());
+        let state = ConnectionState::default();
+        let begun = Requests::default();
         let destination = Destination {
             primary: None,
             connect_timeout: DIAL_TIMEOUT,
@@ -518,7 +519,8 @@ mod tests {
     #[test]
     fn an_idle_connection_holds_no_large_buffer() {
         let mut upstream = greeted();
-        let (mut to_client, options) = (Vec::new(), ReplyOptions { protocol: Protocol::Resp2, is_silent: false });
+        let mut to_client = Vec::new();
+        let options = ReplyOptions { protocol: Protocol::Resp2, is_silent: false };
         upstream.unread = [b"$1000000\r\n".to_vec(), vec![b'v'; 600_000]].concat();
         assert!(upstream.held_bytes() >= 600_000);
         assert!(matches!(upstream.reply(&mut to_client, options), Ok(None)) && upstream.is_amid_reply());
@@ -535,7 +537,8 @@ mod tests {
         let (mut primary, _) = accepted.unwrap();
         let mut upstream = greeted();
         upstream.state = State::Connected(ClientStream::Plain(stream.unwrap()));
-        let (mut upstream, mut to_client) = (Some(upstream), Vec::new());
+        let mut upstream = Some(upstream);
+        let mut to_client = Vec::new();
         primary.write_all(b"+OK\r\n").await.unwrap();
         assert!(matches!(event(&mut upstream, 0).await, UpstreamEvent::Bytes));
         let options = ReplyOptions { protocol: Protocol::Resp2, is_silent: false };

@@ -92,7 +92,8 @@ mod tests {
             (ClientMode::Proxy { is_sharded: true }, bucket),
         ];
         let [any, a, own] = [Slot::FIRST, Slot::of_key(b"a"), bucket.slot().unwrap()].map(Primary);
-        let (crossed, partial) = (Refused(CROSS_SLOT), Refused(Routing::ONE_MEMBER));
+        let crossed = Refused(CROSS_SLOT);
+        let partial = Refused(Routing::ONE_MEMBER);
         for (request, routes) in [
             ("SET a 1", [any, a, a, own]),
             ("GET a", [any, Local, a, own]),

@@ -93,7 +93,8 @@ pub(crate) fn apply_ring(shared: &Shared, former: &Arc<Buckets>, ring: &Ring) {
         by_slots.map_or(whole, |share| share.max(whole.div_ceil(ring.shards.len() as u64)))
     };
     let limits = ring.buckets.buckets.values().map(|bucket| {
-        let (ttl_default_ms, ttl_max_ms) = (bucket.ttl_default_ms, bucket.ttl_max_ms);
+        let ttl_default_ms = bucket.ttl_default_ms;
+        let ttl_max_ms = bucket.ttl_max_ms;
         let is_here = |slot| shard.is_some_and(|shard| ring.holds_slot(shard, slot));
         let limits = BucketLimits {
             bytes_max: share(bucket, bucket.memory_bytes),

@@ -341,7 +341,8 @@ mod tests {
 
     #[test]
     fn a_stopwatch_finds_what_took_longer_than_a_step_of_the_coarse_clock() {
-        let (watch, began) = (Stopwatch::default(), boot_now());
+        let watch = Stopwatch::default();
+        let began = boot_now();
         watch.lap(began);
         let sleep = coarse_step() * 3;
         std::thread::sleep(sleep);

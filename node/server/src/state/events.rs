@@ -30,7 +30,8 @@ impl Shared {
     /// Called while the keys' lanes are held. Clients hear of the changes once the record `after` is committed.
     pub(super) fn on_key_changes(self: Arc<Self>, changes: &mut dyn Iterator<Item = KeyChange<'_>>, after: Seq) {
         let due = self.outbox.due(after);
-        let (mut notified, mut for_followers) = (KeyChanges::default(), Vec::new());
+        let mut notified = KeyChanges::default();
+        let mut for_followers = Vec::new();
         tracking::delay_until(due, || {
             for changed in changes {
                 if self.tracking.is_active() && !matches!(changed.event, KeyEvent::New | KeyEvent::Miss) {
@@ -113,7 +114,8 @@ impl Shared {
     /// Publishes `token`, so that a cluster migrating from this one receives it after all earlier keyspace
     /// notifications of this member.
     pub(crate) fn send_barrier(&self, token: &[u8]) {
-        let (pubsub, token) = (Arc::clone(&self.pubsub), token.to_vec());
+        let pubsub = Arc::clone(&self.pubsub);
+        let token = token.to_vec();
         self.outbox.hold(self.outbox.due(self.engine.log().end().seq), token.len(), move |outcome| {
             if outcome == Outcome::Committed {
                 pubsub.notify(None, BARRIER_CHANNEL.as_bytes(), &token);

@@ -47,7 +47,8 @@ impl PendingFlush {
 
     /// Creates a pending flush, and the callback that stores its outcome and wakes the client.
     fn awaited_by(client: &Arc<Client>) -> (Arc<Self>, OnFlushed) {
-        let (flushing, client) = (Arc::<Self>::default(), Arc::clone(client));
+        let flushing = Arc::<Self>::default();
+        let client = Arc::clone(client);
         let answered = Arc::clone(&flushing);
         let on_flushed = move |is_done| {
             *answered.0.lock() = Some(is_done);

@@ -188,7 +188,9 @@ mod tests {
         let shared =
             Shared::new(ME, Arc::new(Engine::new(EngineConfig::default())), Arc::default(), Services::default());
         let mut ring = ring_with_slot_migration(ShardId(0));
-        let (url, wanted, version) = (String::new(), FollowRequests::default(), ring.settings_version);
+        let url = String::new();
+        let wanted = FollowRequests::default();
+        let version = ring.settings_version;
         ring.settings.following = Some(Box::new(ringmaster_ring::FollowSettings { url, stage, wanted }));
         shared.follow_ring(watch::channel(Some(Arc::new(ring))).1);
         publish(&shared, Phase::Primary, EPOCH);
@@ -213,7 +215,8 @@ mod tests {
     fn a_reply_is_valid_only_shortly_after_the_lease_of_its_epoch() {
         for phase in [Phase::Replica, Phase::Primary] {
             let (shared, _) = primary(FollowStage::Forwarding);
-            let (permit, last_leased) = (Permit::new(&shared, Mono::ZERO), Mono::ZERO.plus(LATE_REPLY_MAX * 9));
+            let permit = Permit::new(&shared, Mono::ZERO);
+            let last_leased = Mono::ZERO.plus(LATE_REPLY_MAX * 9);
             assert!(permit.is_valid(last_leased));
             publish(&shared, phase, ShardEpoch(5));
             assert!(permit.is_valid(last_leased.plus(LATE_REPLY_MAX / 2)));

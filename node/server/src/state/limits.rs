@@ -225,7 +225,8 @@ pub(crate) const SETTINGS: [Setting; 7] = [
             let (classes, []) = words.as_chunks::<4>() else { return None };
             let mut changed = *limits;
             for [class, hard, soft, soft_s] in classes {
-                let (hard_bytes, soft_bytes) = (parse_bytes(hard)?, parse_bytes(soft)?);
+                let hard_bytes = parse_bytes(hard)?;
+                let soft_bytes = parse_bytes(soft)?;
                 let limit = OutputLimit { hard_bytes, soft_bytes, soft_s: soft_s.parse().ok()? };
                 match class.to_ascii_lowercase().as_str() {
                     "normal" => changed.replies = limit,
@@ -321,7 +322,8 @@ mod tests {
 
     #[test]
     fn a_thread_sees_a_change_at_its_next_read() {
-        let (limits, seen) = (Limits::default(), CachedLimits::default());
+        let limits = Limits::default();
+        let seen = CachedLimits::default();
         limits.change(|limits| limits.connections_max = 7);
         assert_eq!(seen.of(&limits).connections_max, 7);
         limits.change(|limits| limits.connections_max = 8);

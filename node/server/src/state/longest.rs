@@ -55,7 +55,8 @@ impl LongestWrites {
 
     /// None if no write has ended in the last minute.
     pub(crate) fn longest(&self, now: Mono) -> Option<LongestWrite> {
-        let (second, current_ns) = (now.0 / NS_PER_S, self.current_ns.load(Ordering::Relaxed));
+        let second = now.0 / NS_PER_S;
+        let current_ns = self.current_ns.load(Ordering::Relaxed);
         let current = (current_ns > 0).then(|| LongestWrite { took_us: (current_ns / NS_PER_US).max(1), ago_s: 0 });
         let stored = self.history.iter().map(|entry| entry.load(Ordering::Relaxed)).filter(|stored| *stored > 0);
         let stored = stored.map(|stored| LongestWrite {

@@ -90,7 +90,8 @@ impl Notifications {
 
     /// Calls `publish` with the channel and payload of each notification of a change.
     pub(crate) fn notify(&self, changed: &KeyChange<'_>, publish: impl Fn(&[u8], &[u8])) {
-        let (classes, db) = (self.classes(changed.db.bucket()), changed.db.number());
+        let classes = self.classes(changed.db.bucket());
+        let db = changed.db.number();
         let Some(key) = changed.key.filter(|_| classes.has_channel()) else { return };
         for (_, event) in events(changed).into_iter().filter(|(class, _)| classes.has(*class)) {
             if classes.has(b'K') {

@@ -72,7 +72,8 @@ impl Outbox {
 
     /// Calls `send` once `due` is decided, which may be at once. `send` must not use the outbox.
     pub(super) fn hold(&self, due: Due, bytes: usize, send: impl FnOnce(Outcome) + Send + 'static) {
-        let (mut items, bytes) = (self.items.lock(), bytes.saturating_add(ITEM_BYTES));
+        let mut items = self.items.lock();
+        let bytes = bytes.saturating_add(ITEM_BYTES);
         let index = items.partition_point(|item| item.due <= due);
         items.insert(index, Item { due, bytes, send: Box::new(send) });
         self.bytes.fetch_add(bytes, Ordering::SeqCst);

@@ -158,7 +158,8 @@ impl PubSub {
 
     /// The part of [`Self::receivers`] that is at other members.
     pub(crate) fn remote_receivers(&self, view: View, message: &Message) -> usize {
-        let (channel, mut total) = (&message.channel, 0);
+        let channel = &message.channel;
+        let mut total = 0;
         for namespace in self.audience(message.bucket, channel).filter(|_| view.is_global) {
             if message.scope == Scope::Shard {
                 total += self.remote_subscribers(namespace, Kind::ShardChannel, channel);
@@ -278,7 +279,8 @@ impl PubSub {
         change(subscribers);
         self.mirror.update(|| Update::Name(group.1, name.into()));
         if announce {
-            let (staying, has_leaving) = (count(subscribers), subscribers.range(LEAVING..).next().is_some());
+            let staying = count(subscribers);
+            let has_leaving = subscribers.range(LEAVING..).next().is_some();
             self.announcer.set_count(group.0, group.1, name, staying + if has_leaving { LEAVING as usize } else { 0 });
         }
         if subscribers.is_empty() {

@@ -659,8 +659,11 @@ impl Client {
 
     /// One line of CLIENT LIST, without its line break.
     pub(crate) fn describe(&self, now_ms: u64) -> String {
-        let (names, info) = (self.names.lock().clone(), &self.info);
-        let (flags, capa, multi) = (self.flags(), self.capabilities(), info.multi.load(Ordering::Relaxed));
+        let names = self.names.lock().clone();
+        let info = &self.info;
+        let flags = self.flags();
+        let capa = self.capabilities();
+        let multi = info.multi.load(Ordering::Relaxed);
         let redirect = self.mail.tracking.lock().map_or(-1, |options| i128::from(options.redirect.unwrap_or(0)));
         let command = self.last_command().map_or("NULL", CommandId::name);
         let mut line = String::with_capacity(320);

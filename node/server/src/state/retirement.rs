@@ -161,7 +161,8 @@ impl Shared {
         {
             return Some(0);
         }
-        let (used_ms, quick) = (self.last_use_ms(), *self.retirement.quick.lock());
+        let used_ms = self.last_use_ms();
+        let quick = *self.retirement.quick.lock();
         let Some((quick, since)) = quick.zip(self.retirement.since.get()) else { return used_ms };
         let silent_ms = boot_now().ms_since(*since).min(used_ms.unwrap_or(u64::MAX));
         let would_fail = |client: &Arc<Client>| fails_if_closed(client, quick.cluster_mode, self.clock.now_ms());
@@ -212,7 +213,8 @@ pub(crate) fn poll_close_due(
 /// the member is not retired, or the client's sidecar will move it.
 fn time_until_close(thread: &Thread, client: &Client) -> Option<Duration> {
     let topology = thread.rings.newest().filter(|topology| topology.is_retired() && !client.can_move())?;
-    let (shared, now) = (&thread.shared, boot_now());
+    let shared = &thread.shared;
+    let now = boot_now();
     let schedule = Schedule::of(&topology.ring.settings, client);
     Some(close_delay(
         shared.retirement.elapsed(now).unwrap_or_default(),

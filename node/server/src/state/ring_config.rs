@@ -254,7 +254,8 @@ impl Proposal {
     fn send(control: &dyn ControlPlane, command: Command, client: &Arc<Client>) -> Arc<Self> {
         let proposal = Arc::new(Self { command: command.clone(), outcome: Mutex::default() });
         if control.accepts_proposals() {
-            let (proposal, client) = (Arc::clone(&proposal), Arc::clone(client));
+            let proposal = Arc::clone(&proposal);
+            let client = Arc::clone(client);
             let answer = move |proposed| {
                 *proposal.outcome.lock() = Some(proposed);
                 client.poke();

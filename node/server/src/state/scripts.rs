@@ -310,7 +310,8 @@ impl Runner {
                 pooled
             }
             None => {
-                let (scripts, is_strict) = (&self.shared.scripts, bucket.is_some());
+                let scripts = &self.shared.scripts;
+                let is_strict = bucket.is_some();
                 let memory_bytes_max =
                     if is_strict { scripts.bucket_memory_bytes_max() } else { scripts.memory_bytes_max() };
                 let interpreter = Interpreter::new(Limits { memory_bytes_max, is_strict })?;

@@ -418,7 +418,9 @@ impl CommandCounters {
     }
 
     fn execution_us(&self) -> u64 {
-        let (calls, timed, ns) = (self.all_calls(), self.timed_calls.read(), self.timed_ns.read());
+        let calls = self.all_calls();
+        let timed = self.timed_calls.read();
+        let ns = self.timed_ns.read();
         let estimate = u128::from(ns) * u128::from(calls) / u128::from(timed.max(1)) / 1_000;
         u64::try_from(estimate).unwrap_or(u64::MAX)
     }

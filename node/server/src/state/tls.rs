@@ -224,7 +224,8 @@ fn severity(problem: Option<&CertificateProblem>) -> u8 {
 }
 
 fn follow_files(tls: &Weak<Tls>) {
-    let (mut logged, mut last_reload) = (None, Ok(false));
+    let mut logged = None;
+    let mut last_reload = Ok(false);
     loop {
         std::thread::sleep(RELOAD_INTERVAL);
         let Some(tls) = tls.upgrade() else { return };

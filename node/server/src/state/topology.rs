@@ -65,7 +65,8 @@ impl AdvertisedAddress<'_> {
 fn bits_of(ranges: &[SlotRange]) -> Vec<u64> {
     let mut words = vec![0; usize::from(SLOT_COUNT) / 64];
     for range in ranges {
-        let (first, last) = (usize::from(range.first.number()), usize::from(range.last.number()));
+        let first = usize::from(range.first.number());
+        let last = usize::from(range.last.number());
         for (index, word) in words.iter_mut().enumerate().take(last / 64 + 1).skip(first / 64) {
             let from_first = if index == first / 64 { u64::MAX << (first % 64) } else { u64::MAX };
             let up_to_last = if index == last / 64 { u64::MAX >> (63 - last % 64) } else { u64::MAX };
@@ -85,7 +86,8 @@ impl Topology {
             owners.push(Owner { mine: my_shard == Some(id), primary: shard.primary, endpoint });
             let number = u16::try_from(owners.len()).unwrap_or(0);
             for range in &shard.slots {
-                let (first, last) = (usize::from(range.first.number()), usize::from(range.last.number()));
+                let first = usize::from(range.first.number());
+                let last = usize::from(range.last.number());
                 owner_of_slot.get_mut(first..=last).unwrap_or_default().fill(number);
             }
         }
@@ -105,7 +107,9 @@ impl Topology {
     /// The cluster as a cluster client sees it through a sidecar: one node at the sidecar's address. Its id is the same
     /// at every member.
     pub(crate) fn as_one_node(&self, at: SocketAddr) -> Self {
-        let (mut ring, me, shard) = (Ring::clone(&self.ring), MemberId(0), ShardId(0));
+        let mut ring = Ring::clone(&self.ring);
+        let me = MemberId(0);
+        let shard = ShardId(0);
         let mut member = ring.members.remove(&self.me);
         let mut only = ring.shards.pop_first().map(|(_, shard)| shard);
         if let Some((member, only)) = member.as_mut().zip(only.as_mut()) {

@@ -123,7 +123,8 @@ impl Tracking {
     }
 
     pub(crate) fn end(&self, tracker: &Tracker) {
-        let (mut tables, id) = (self.tables.lock(), tracker.client.id);
+        let mut tables = self.tables.lock();
+        let id = tracker.client.id;
         let Some(table) = tables.get_mut(&tracker.audience) else { return };
         if table.readers.remove(&id).or(table.broadcasts.remove(&id)).is_some() {
             self.clients.fetch_sub(1, Ordering::SeqCst);
@@ -266,7 +267,8 @@ mod tests {
 
     #[test]
     fn a_key_that_never_changes_forgets_readers_that_have_gone() {
-        let (tracking, audience) = (Tracking::default(), Audience { namespace: None, is_proxied: false });
+        let tracking = Tracking::default();
+        let audience = Audience { namespace: None, is_proxied: false };
         (1..10_000).for_each(|client| tracking.record_read(audience, client, b"k"));
         let readers = tracking.tables.lock()[&audience].keys[&b"k"[..]].clone();
         assert!(readers.len() <= 16 && readers.contains(&9_999), "{} readers", readers.len());

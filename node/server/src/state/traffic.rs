@@ -87,7 +87,8 @@ impl Traffic {
     pub(crate) fn count(&self, engine: &Engine, Execution { db, spec, args, reply_bytes, took }: Execution<'_>) {
         let keys = || spec.keys_of(args).into_iter().flatten();
         let Some(first) = keys().next() else { return };
-        let (observers, request_bytes) = (self.observers.load(Relaxed), encoded_bytes(args));
+        let observers = self.observers.load(Relaxed);
+        let request_bytes = encoded_bytes(args);
         if observers & SLOT_STATS != 0
             && let Some([cpu_ns, bytes_in, bytes_out]) = self.counters(db.slot_of(first))
         {
@@ -153,7 +154,8 @@ impl<'a> TrafficSample<'a> {
     /// The rates since the sample began, not yet ranked.
     #[must_use]
     pub fn finish(self) -> TopReport {
-        let (tallies, elapsed) = (self.replace_tallies(|_| None), self.began.elapsed());
+        let tallies = self.replace_tallies(|_| None);
+        let elapsed = self.began.elapsed();
         let mut report = TopReport::default();
         tallies.into_iter().for_each(|tally| tally.report(elapsed, &mut report));
         report
@@ -180,7 +182,8 @@ mod tests {
     use super::*;
 
     fn get(traffic: &Traffic, engine: &Engine, key: &str) {
-        let (spec, args) = (lookup(b"get").unwrap(), &[b"get", key.as_bytes()]);
+        let spec = lookup(b"get").unwrap();
+        let args = &[b"get", key.as_bytes()];
         traffic.count(engine, Execution { db: Database::ZERO, spec, args, reply_bytes: 5, took: None });
     }
 
@@ -196,7 +199,8 @@ mod tests {
 
     #[test]
     fn a_hot_key_is_found_among_more_keys_than_a_sample_holds() {
-        let (traffic, engine) = (Traffic::default(), Engine::new(EngineConfig::default()));
+        let traffic = Traffic::default();
+        let engine = Engine::new(EngineConfig::default());
         let sample = TrafficSample::begin(&traffic).unwrap();
         for number in 0..20_000 {
             get(&traffic, &engine, &format!("{{a}}{}", if number % 100 == 99 { 0 } else { number / 2 + 1 }));
@@ -211,7 +215,8 @@ mod tests {
 
     #[test]
     fn a_slot_that_leaves_is_reset() {
-        let (traffic, engine) = (Traffic::default(), Engine::new(EngineConfig::default()));
+        let traffic = Traffic::default();
+        let engine = Engine::new(EngineConfig::default());
         traffic.set_slot_stats(true);
         ["a", "b"].iter().for_each(|key| get(&traffic, &engine, key));
         engine.slots().set(RingEpoch(1), &[SlotRange::new(0, 9_000).unwrap()], &[]);

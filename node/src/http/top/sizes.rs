@@ -27,9 +27,12 @@ pub(super) fn measure(engine: &Engine, count: usize, is_over: impl Fn() -> bool)
     };
     let mut big_slots: Vec<BigSlot> = Slot::all().filter_map(size_of).collect();
     big_slots.sort_by_key(|slot| Reverse(slot.bytes));
-    let (now, mut big_keys, mut searched) = (UnixMs(wall_now_ms()), Vec::new(), 0);
+    let now = UnixMs(wall_now_ms());
+    let mut big_keys = Vec::new();
+    let mut searched = 0;
     for &BigSlot { slot, keys, .. } in &big_slots {
-        let (mut next, end) = (Some(0), searched + keys);
+        let mut next = Some(0);
+        let end = searched + keys;
         while let Some(from) = next.filter(|_| searched < KEYS_MIN || !(pacer.is_over)()) {
             let read = || {
                 engine.lanes.key_sizes((slot, from), KEYS_PER_STEP, now, |key| keep_largest(&mut big_keys, count, key))
@@ -38,7 +41,8 @@ pub(super) fn measure(engine: &Engine, count: usize, is_over: impl Fn() -> bool)
             (next, searched) = (rest, rest.map_or(end, |_| end.min(searched + KEYS_PER_STEP as u64)));
         }
     }
-    let (keys, bucket_sizes) = (big_slots.iter().map(|slot| slot.keys).sum(), engine.bucket_uses());
+    let keys = big_slots.iter().map(|slot| slot.keys).sum();
+    let bucket_sizes = engine.bucket_uses();
     TopReport { big_keys, big_slots, bucket_sizes, keys, unsearched_keys: keys - searched, ..TopReport::default() }
 }
 

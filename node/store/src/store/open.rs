@@ -116,7 +116,8 @@ impl OpenedStore {
     /// The log is only truncated if the history has a later epoch, and both logs share a position at or after the
     /// snapshot's.
     pub fn truncate_to(&mut self, primary: &History) -> u64 {
-        let (own, end) = (&self.held.history, self.held.end);
+        let own = &self.held.history;
+        let end = self.held.end;
         let is_common = |seq: Seq| own.epoch_at(seq).is_some() && own.epoch_at(seq) == primary.epoch_at(seq);
         let mut common = self.manifest.snapshot_seq();
         if primary.last_epoch() <= self.position().epoch || is_common(end) || !is_common(common) {

@@ -70,8 +70,8 @@ fn an_index_describes_each_slot_once_and_names_nothing_outside_of_its_folder() {
 /// The keys of `slots` from the golden snapshot of version 1, as the batch that a restore sends to one shard.
 fn piece_of_golden(slots: SlotRange) -> bytes::Bytes {
     let golden = include_bytes!("../golden/version-1/snap-0000000002");
-    let (mut snapshot, mut cut) =
-        (SnapshotReader::new(&golden[..]).unwrap(), PieceBuilder::new(vec![slots], BTreeMap::new()));
+    let mut snapshot = SnapshotReader::new(&golden[..]).unwrap();
+    let mut cut = PieceBuilder::new(vec![slots], BTreeMap::new());
     loop {
         match snapshot.next_part().unwrap() {
             SnapshotPart::Scan(chunk) => cut.add_chunk(&chunk).unwrap(),

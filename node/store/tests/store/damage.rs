@@ -12,7 +12,8 @@ const HEADER: usize = 60;
 
 /// The files of a killed process: a snapshot and a few log files, all synced.
 fn written() -> (Shard, MemoryDisk) {
-    let (mut shard, disk) = (Shard::new(5), MemoryDisk::new(5));
+    let mut shard = Shard::new(5);
+    let disk = MemoryDisk::new(5);
     let mut store = Store::open(config(&disk, 1)).unwrap().claim(true).unwrap();
     store.skip_to(shard.write(10));
     let parts = shard.snapshot();
@@ -35,7 +36,8 @@ fn refusal(disk: &MemoryDisk, config: StoreConfig) -> StoreError {
 
 #[test]
 fn a_changed_bit_anywhere_is_damage_or_costs_no_record() {
-    let ((shard, disk), engine) = (written(), engine());
+    let (shard, disk) = written();
+    let engine = engine();
     for (name, bytes) in disk.files() {
         for at in (0..2 * HEADER).step_by(7).chain((0..bytes.len()).rev().step_by(bytes.len() / 40 + 1)) {
             let mut changed = bytes.clone();
@@ -68,7 +70,8 @@ fn a_missing_or_shortened_file_is_damage() {
 
 #[test]
 fn a_hole_in_records_that_were_never_synced_ends_the_log() {
-    let (mut shard, disk) = (Shard::new(1), MemoryDisk::new(1));
+    let mut shard = Shard::new(1);
+    let disk = MemoryDisk::new(1);
     let mut store =
         Store::open(StoreConfig { log_file_bytes: 1 << 20, ..config(&disk, 1) }).unwrap().claim(true).unwrap();
     let synced = shard.write(3);
@@ -91,7 +94,8 @@ fn a_hole_in_records_that_were_never_synced_ends_the_log() {
 
 #[test]
 fn files_of_another_owner_are_refused() {
-    let ((_, disk), own) = (written(), origin(2));
+    let (_, disk) = written();
+    let own = origin(2);
     for other in [
         Origin { cluster: ClusterUuid(7), ..own },
         Origin { shard: ShardId(7), ..own },
@@ -132,14 +136,16 @@ fn a_tail_is_cut_only_where_a_later_epoch_has_replaced_it() {
         history
     };
     let (shard, disk) = written();
-    let (end, files) = (shard.end().0, disk.files());
+    let end = shard.end().0;
+    let files = disk.files();
     for kept in [history(&[(1, 1)]), history(&[(1, 1), (2, end + 1)]), history(&[(1, 1), (2, 3)]), history(&[])] {
         assert_eq!(Store::open(config(&disk, 2)).unwrap().truncate_to(&kept), 0, "{kept:?}");
     }
     for common in end - 48..end {
         let disk = MemoryDisk::new(common);
         files.iter().for_each(|(name, bytes)| disk.put(name, Some(bytes)));
-        let (mut found, engine) = (Store::open(config(&disk, 2)).unwrap(), engine());
+        let mut found = Store::open(config(&disk, 2)).unwrap();
+        let engine = engine();
         assert_eq!(found.truncate_to(&history(&[(1, 1), (2, common + 1)])), end - common);
         assert_eq!(shard.check(&found, &engine).unwrap(), Seq(common));
         // The new primary's records reuse the sequence numbers of the truncated ones.
@@ -149,7 +155,8 @@ fn a_tail_is_cut_only_where_a_later_epoch_has_replaced_it() {
         store.append(&engine.log().read_after(Seq(common), 1).unwrap().unwrap(), 0).unwrap();
         store.sync().unwrap();
         disk.cut_power();
-        let (expected, found) = (digest(&engine), Store::open(config(&disk, 3)).unwrap());
+        let expected = digest(&engine);
+        let found = Store::open(config(&disk, 3)).unwrap();
         load(&found, &engine).unwrap();
         assert_eq!(
             (found.position(), digest(&engine)),
@@ -177,7 +184,9 @@ fn the_first_boot_stays_listed_however_often_a_process_begins() {
 
 #[test]
 fn a_snapshot_of_a_replica_has_no_record_twice() {
-    let (primary, replica, loaded) = (engine(), engine(), engine());
+    let primary = engine();
+    let replica = engine();
+    let loaded = engine();
     // Each batch changes every list, so a scan that read a list in the middle of a batch would be ahead of the log.
     (0..6_000).for_each(|n| drop(run(&primary, &format!("LPUSH list-{} {n}", n % 200))));
     let mut writer = SnapshotWriter::new(Vec::new(), &origin(1)).unwrap();

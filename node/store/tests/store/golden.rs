@@ -17,7 +17,9 @@ fn folder(name: &str) -> PathBuf {
 
 /// Writes a snapshot with records between its chunks, a closed log file, and an open one with an unsynced tail.
 fn write() -> BTreeMap<String, Vec<u8>> {
-    let (disk, engine, mut history) = (MemoryDisk::new(0), Engine::new(EngineConfig::default()), History::new());
+    let disk = MemoryDisk::new(0);
+    let engine = Engine::new(EngineConfig::default());
+    let mut history = History::new();
     let follow = |store: &mut Store, lines: &[&str]| {
         lines.iter().for_each(|line| drop(run(&engine, line)));
         while let Some(batch) = engine.log().read_after(store.end(), 1 << 10).unwrap() {
@@ -28,7 +30,8 @@ fn write() -> BTreeMap<String, Vec<u8>> {
     history.begin(ShardEpoch(1), Seq(1));
     engine.log().begin_epoch(ShardEpoch(1));
     follow(&mut store, &["SET text one PX 5000", "RPUSH list a b", "HSET hash f v", "SADD set m", "ZADD zset 1.5 m"]);
-    let (mut new, mut scan) = (store.begin_snapshot().unwrap(), SnapshotScan::begin(&engine));
+    let mut new = store.begin_snapshot().unwrap();
+    let mut scan = SnapshotScan::begin(&engine);
     for _ in 0..200 {
         assert_eq!(scan.step(&engine, 1 << 10, &mut new.writer).unwrap(), SnapshotStep::Continue);
     }
@@ -72,7 +75,8 @@ fn files_with_the_usage_of_keys_are_written_and_loaded() {
 }
 
 fn assert_loaded(name: &str) {
-    let (disk, engine) = (MemoryDisk::new(0), engine());
+    let disk = MemoryDisk::new(0);
+    let engine = engine();
     golden(name).iter().for_each(|(name, bytes)| disk.put(name, Some(bytes)));
     let found = Store::open(config(&disk, 3)).unwrap();
     load(&found, &engine).unwrap();

@@ -12,12 +12,14 @@ pub const KEYS: [&str; 6] = ["{a}text", "{a}list", "{b}hash", "{c}text", "{d}lis
 pub const WALL_MS: u64 = 1_800_000_000_000;
 
 pub fn origin(boot: u64) -> Origin {
-    let (cluster, generation) = (ClusterUuid(0xc1), Generation(2));
+    let cluster = ClusterUuid(0xc1);
+    let generation = Generation(2);
     Origin { cluster, generation, shard: ShardId(3), member: MemberId(4), boot: BootId(boot) }
 }
 
 pub fn config(disk: &MemoryDisk, boot: u64) -> StoreConfig {
-    let (volumes, origin) = (disk.volumes(), origin(boot));
+    let volumes = disk.volumes();
+    let origin = origin(boot);
     StoreConfig { volumes, origin, log_file_bytes: 24 << 10, boots_max: 8 }
 }
 
@@ -86,7 +88,8 @@ impl Shard {
     pub fn write(&mut self, records: u64) -> Seq {
         let until = self.end().0 + records;
         while self.end().0 < until {
-            let (key, longest) = (KEYS[self.below(6) as usize], [20, 20, 900, 9_000][self.below(4) as usize]);
+            let key = KEYS[self.below(6) as usize];
+            let longest = [20, 20, 900, 9_000][self.below(4) as usize];
             let value = format!("{}{}", self.below(1_000), "v".repeat(self.below(longest) as usize));
             let line = match (self.below(40), &key[3..]) {
                 (0, _) => "FLUSHALL".to_owned(),

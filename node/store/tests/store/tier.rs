@@ -78,7 +78,8 @@ struct Tiered {
 impl Tiered {
     fn new(disk: &MemoryDisk) -> Self {
         let faulty = Arc::new(BadSectorDisk { files: disk.volumes().main, bad_byte: Mutex::default() });
-        let (engine, reader) = (engine(), SegmentReader::new(Arc::<BadSectorDisk>::clone(&faulty), origin(1)));
+        let engine = engine();
+        let reader = SegmentReader::new(Arc::<BadSectorDisk>::clone(&faulty), origin(1));
         engine
             .tier
             .attach(TierConfig { size_bytes: u64::MAX, value_bytes_min: 0 }, Box::new(BlockingReader(reader.clone())));
@@ -199,7 +200,8 @@ fn mostly_dead(number: usize) -> (Tiered, usize) {
 #[test]
 fn a_rewrite_loses_only_the_value_in_a_bad_sector() {
     for (number, is_live, is_eio) in [(55, true, true), (55, true, false), (77, false, true), (77, false, false)] {
-        let ((mut tiered, at), case) = (mostly_dead(number), format!("k{number}, EIO: {is_eio}"));
+        let (mut tiered, at) = mostly_dead(number);
+        let case = format!("k{number}, EIO: {is_eio}");
         if is_eio {
             *tiered.faulty.bad_byte.lock().unwrap() = Some(at as u64);
         } else {
@@ -288,8 +290,8 @@ fn a_segment_of_version_1_has_the_bytes_that_it_always_had() {
         .iter()
         .for_each(|line| drop(run(&tiered.engine, line)));
     assert_eq!(tiered.make_cold().unwrap(), 4);
-    let (golden, written) =
-        (Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(FIRST), tiered.disk.files());
+    let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(FIRST);
+    let written = tiered.disk.files();
     if std::env::var_os("WRITE_GOLDEN").is_some() {
         std::fs::write(&golden, &written[FIRST]).unwrap();
     }

@@ -31,7 +31,9 @@ impl BodyBudget {
     where
         B: Body<Data = Bytes, Error: std::fmt::Display>,
     {
-        let (mut body, mut bytes, mut permits) = (pin!(body), Vec::new(), Vec::new());
+        let mut body = pin!(body);
+        let mut bytes = Vec::new();
+        let mut permits = Vec::new();
         while let Some(frame) = body.frame().await.map(|frame| frame.map_err(|error| error.to_string())) {
             let Ok(data) = frame?.into_data() else { continue };
             let total = bytes.len().saturating_add(data.len());

@@ -69,7 +69,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_token_is_sent_over_tls_and_only_to_a_member_of_its_ring() {
-        let ((listener, endpoint), members) = (listen().await, Members::default());
+        let (listener, endpoint) = listen().await;
+        let members = Members::default();
         let keys = MemberKeys::new(&Secrets::parse("token").unwrap()).unwrap();
         let receive = async || {
             let mut stream = keys.handshake(listener.accept().await.unwrap().0, Side::Callee).await.ok()?;
@@ -93,7 +94,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_token_is_never_sent_to_a_member_that_has_a_certificate_but_answers_without_tls() {
-        let ((listener, endpoint), members) = (listen().await, Members::default());
+        let (listener, endpoint) = listen().await;
+        let members = Members::default();
         let plain = axum::Router::new().route("/v1/recover", post(|| async { StatusCode::NO_CONTENT }));
         tokio::spawn(axum::serve(listener, plain).into_future());
         let refused = request(&members, &endpoint, "token").await.unwrap_err().to_string();

@@ -54,8 +54,10 @@ impl Measurement {
     }
 
     fn notes(&self, names: KeyNames) -> Vec<String> {
-        let (report, seconds) = (&self.report, self.options.seconds);
-        let (operations, traffic) = (rate(report.load.operations), size(report.load.traffic_bytes as u64));
+        let report = &self.report;
+        let seconds = self.options.seconds;
+        let operations = rate(report.load.operations);
+        let traffic = size(report.load.traffic_bytes as u64);
         let mut notes = vec![format!("Over {seconds} s: {operations} ops/s, {traffic}/s. Keys: {}.", report.keys)];
         if report.unsearched_keys > 0 {
             notes.push(format!(

@@ -50,8 +50,8 @@ mod tests {
     #[test]
     fn delays_double_up_to_a_limit_and_are_spread() {
         for (failures, seconds) in [(1, 2), (2, 4), (4, 16), (5, 30), (u32::MAX, 30)] {
-            let (delays, most): (BTreeSet<_>, _) =
-                ((0..50).map(|_| delay(failures)).collect(), Duration::from_secs(seconds));
+            let delays: BTreeSet<_> = (0..50).map(|_| delay(failures)).collect();
+            let most = Duration::from_secs(seconds);
             assert!(delays.len() > 25 && delays.iter().all(|delay| (most / 2..=most).contains(delay)), "{delays:?}");
         }
     }

@@ -60,14 +60,16 @@ impl RingWatches {
         let spacing = POLL_SPACING.saturating_mul(u32::try_from(watches.len()).unwrap_or(u32::MAX));
         let target = observed.ring.as_ref().and_then(|ring| {
             let [first, second] = choose(ring, observed)?.map(|id| endpoints.get(&id).cloned());
-            let (version, poll_interval) = ((ring.generation, ring.epoch), spacing.max(POLL_INTERVAL));
+            let version = (ring.generation, ring.epoch);
+            let poll_interval = spacing.max(POLL_INTERVAL);
             Some(Target { cluster: ring.cluster, version, endpoints: [first?, second?], poll_interval })
         });
         let Some(target) = target else { return drop(watches.remove(key)) };
         if watches.get(key).is_some_and(|watch| watch.target == target && !watch.task.is_finished()) {
             return;
         }
-        let (members, watched) = (members.clone(), target.clone());
+        let members = members.clone();
+        let watched = target.clone();
         let task = tokio::spawn(async move {
             sleep(START_DELAY).await;
             let [first, second] = &watched.endpoints;

@@ -20,7 +20,8 @@ impl Wakeups {
     /// The way to wake one cluster, for a task that should not hold the queues of all namespaces.
     pub(crate) fn of(&self, cluster: &ClusterKey) -> impl Fn() + Send + use<> {
         let queue = self.0.iter().find(|(scope, _)| scope.as_ref().is_none_or(|namespace| *namespace == cluster.0));
-        let (queue, cluster) = (queue.map(|(_, queue)| queue.clone()), cluster.clone());
+        let queue = queue.map(|(_, queue)| queue.clone());
+        let cluster = cluster.clone();
         // A queue closes only when this operator stops leading.
         move || queue.iter().for_each(|queue| drop(queue.unbounded_send(cluster.clone())))
     }

@@ -96,7 +96,8 @@ impl Clusters {
         let statuses = statuses.filter(|status| status.reason != RESOURCE_RESTORED);
         let ended = statuses.filter_map(|status| Some((status.finished_at.as_ref()?.0.as_second(), status)));
         let completed = ended.clone().filter(|(_, status)| status.phase == BackupPhase::Completed);
-        let (newest, last) = (completed.max_by_key(|(at, _)| *at), ended.max_by_key(|(at, _)| *at));
+        let newest = completed.max_by_key(|(at, _)| *at);
+        let last = ended.max_by_key(|(at, _)| *at);
         self.lock().entry(key(cluster)).or_default().backups = [
             newest.map(|(at, _)| at),
             newest.and_then(|(_, status)| status.bytes),
@@ -238,13 +239,14 @@ impl Collector for Clusters {
                 family.encode_family(&labels)?.encode_gauge(&i64::from(*holds))?;
             }
         }
-        let (name, help) =
-            ("cachecluster_certificate_wrong", "1 while the Secret in tls.secretName is missing or invalid");
+        let name = "cachecluster_certificate_wrong";
+        let help = "1 while the Secret in tls.secretName is missing or invalid";
         let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
         for (labels, entry) in labelled() {
             family.encode_family(&labels)?.encode_gauge(&i64::from(entry.has_wrong_certificate))?;
         }
-        let (name, help) = ("cachecluster_data_lost_timestamp_seconds", "When a shard last lost all of its copies");
+        let name = "cachecluster_data_lost_timestamp_seconds";
+        let help = "When a shard last lost all of its copies";
         let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
         for (labels, entry) in labelled() {
             if let Some(lost) = entry.data_lost {
@@ -377,8 +379,8 @@ mod tests {
         let count_between = |former: &CacheClusterStatus, now: &CacheClusterStatus| {
             metrics.clusters.count_replacements(&observed(former.clone()), now, time(130));
         };
-        let (second, third) =
-            (with(vec![replacing("sessions-2")], "Copy"), with(vec![replacing("sessions-3")], "Copy"));
+        let second = with(vec![replacing("sessions-2")], "Copy");
+        let third = with(vec![replacing("sessions-3")], "Copy");
         count_between(&with(vec![replacing("")], "Copy"), &second);
         count_between(&second, &second);
         count_between(&second, &third);

@@ -66,7 +66,8 @@ pub(super) async fn act(
         // PDBs are applied before members are created, so that no member is ever unprotected from eviction.
         outcome.changed |= services::reconcile(context, (observed, handles), plan, &mut refusals).await;
         let executor = Executor { context, observed, handles, spec: plan.spec() };
-        let (name, namespace) = (cluster.name_any(), cluster.namespace().unwrap_or_default());
+        let name = cluster.name_any();
+        let namespace = cluster.namespace().unwrap_or_default();
         let mut ring_responds = true;
         let mut executed = Vec::new();
         for note in &plan.steps {
@@ -257,7 +258,8 @@ pub(super) fn patch_params() -> PatchParams {
 
 /// Writes an event for a reconciliation that failed before it could write the status.
 pub(crate) async fn report_failure(context: &Context, about: &ObjectReference, error: &ClusterError) {
-    let (note, action) = (format!("Reconciliation failed: {error}"), "Look".to_owned());
+    let note = format!("Reconciliation failed: {error}");
+    let action = "Look".to_owned();
     publish(context, about, EventType::Warning, "LookFailed", &note, action).await;
 }
 
@@ -494,7 +496,9 @@ mod tests {
 
     #[test]
     fn each_loss_is_reported_once() {
-        let (none, one, two) = (status("False", ""), status("True", "1 times"), status("True", "2 times"));
+        let none = status("False", "");
+        let one = status("True", "1 times");
+        let two = status("True", "2 times");
         assert!(new_loss(None, &one).is_some() && new_loss(Some(&none), &one).is_some());
         assert!(new_loss(Some(&one), &two).is_some());
         assert!(new_loss(Some(&one), &status("True", "1 loss, in the words of another release")).is_none());

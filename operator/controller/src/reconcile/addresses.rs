@@ -57,7 +57,8 @@ pub(super) async fn repoint(
         if observed.addresses.get(key).is_none_or(|address| address.target == Some(*target)) {
             continue;
         }
-        let (name, patch) = (service.name_any(), Patch::Strategic(build::repoint_patch(*target)));
+        let name = service.name_any();
+        let patch = Patch::Strategic(build::repoint_patch(*target));
         match with_timeout("patch service", api.patch(&name, &patch_params(), &patch)).await {
             Ok(patched) => {
                 *service = patched;

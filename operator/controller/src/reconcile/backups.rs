@@ -54,7 +54,8 @@ pub(super) async fn reconcile(
         tracing::warn!(cluster = %observed.cluster.name_any(), %error, "failed to reconcile backups, will retry");
         outcome.failed.get_or_insert(error.kind());
         if observed.cluster.spec.backup.is_some() {
-            let (about, why) = (observed.cluster.object_ref(&()), describe(&error));
+            let about = observed.cluster.object_ref(&());
+            let why = describe(&error);
             publish(context, &about, EventType::Warning, "BackupsNotTaken", &why, "Backup".to_owned()).await;
         }
     }
@@ -78,7 +79,8 @@ async fn try_reconcile(
     mut present: Vec<CacheBackup>,
     outcome: &mut ActOutcome,
 ) -> Result<(), ClusterError> {
-    let (cluster, now) = (&inputs.observed.cluster, Timestamp::now());
+    let cluster = &inputs.observed.cluster;
+    let now = Timestamp::now();
     if cluster.metadata.deletion_timestamp.is_some() {
         return Ok(());
     }
@@ -140,7 +142,8 @@ async fn advance(
     write_status(&context.client, backup, &status).await?;
     if status.phase.is_final() {
         let kind = if status.phase == BackupPhase::Failed { EventType::Warning } else { EventType::Normal };
-        let (phase, name) = (format!("{:?}", status.phase), backup.name_any());
+        let phase = format!("{:?}", status.phase);
+        let name = backup.name_any();
         tracing::info!(backup = %name, namespace = ?backup.namespace(), %phase, "{}", status.message);
         publish(context, &backup.object_ref(&()), kind, &phase, &status.message, "Backup".to_owned()).await;
     }

@@ -185,7 +185,8 @@ async fn with_password(context: &Context, cluster: &CacheCluster, resource: Cach
     }
     let password = password(&context.client, cluster, &resource).await;
     if let Ok(password) = &password {
-        let (generation, annotations) = (resource.metadata.generation, resource.annotations().clone());
+        let generation = resource.metadata.generation;
+        let annotations = resource.annotations().clone();
         let cached =
             LastRead { at: Instant::now(), generation, annotations, password: password.clone(), service: None };
         context.buckets.reads().insert(resource.uid().unwrap_or_default(), cached);
@@ -231,7 +232,8 @@ async fn update_service_and_status(
     bucket: CacheBucket,
     mut verdict: BucketVerdict,
 ) -> Result<(), ClusterError> {
-    let (uid, mut used) = (bucket.uid().unwrap_or_default(), None);
+    let uid = bucket.uid().unwrap_or_default();
+    let mut used = None;
     if let Some(applied) = &verdict.applied {
         let service = buckets::service(&bucket, &observed.cluster, applied);
         if context.buckets.fresh_read(&bucket).and_then(|cached| cached.service).as_ref() != Some(&service) {

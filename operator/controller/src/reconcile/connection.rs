@@ -33,7 +33,8 @@ pub(super) async fn reconcile(
     handles: &Handles,
 ) -> Option<Result<(), Blocker>> {
     let cluster = &observed.cluster;
-    let (uid, revision) = (cluster.uid()?, (cluster.metadata.generation, cluster.annotations().clone()));
+    let uid = cluster.uid()?;
+    let revision = (cluster.metadata.generation, cluster.annotations().clone());
     if context.connection_secrets.get(&uid).as_ref() == Some(&revision) {
         return Some(Ok(()));
     }

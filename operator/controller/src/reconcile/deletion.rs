@@ -30,7 +30,8 @@ pub(super) struct RingKey {
 
 impl RingKey {
     fn of(cluster: &CacheCluster, generation: Generation) -> Self {
-        let (namespace, uid) = (cluster.namespace().unwrap_or_default(), cluster.uid().unwrap_or_default());
+        let namespace = cluster.namespace().unwrap_or_default();
+        let uid = cluster.uid().unwrap_or_default();
         Self { namespace, name: cluster.name_any(), uid, generation }
     }
 }
@@ -138,7 +139,9 @@ mod tests {
     use super::*;
 
     fn ring_key(name: &str, uid: &str, generation: u32) -> RingKey {
-        let (namespace, name, uid) = ("shop".to_owned(), name.to_owned(), uid.to_owned());
+        let namespace = "shop".to_owned();
+        let name = name.to_owned();
+        let uid = uid.to_owned();
         RingKey { namespace, name, uid, generation: Generation(generation) }
     }
 
@@ -147,7 +150,8 @@ mod tests {
         let tokens = Tokens::default();
         let remember = |ring_key: RingKey, token: &str| {
             let (first_serial, image, recovered) = Default::default();
-            let (uuid, generation) = (ringmaster_ring::ClusterUuid(0), ring_key.generation);
+            let uuid = ringmaster_ring::ClusterUuid(0);
+            let generation = ring_key.generation;
             let identity = Identity { uuid, generation, first_serial, image, recovered };
             tokens.tokens().insert(ring_key, (identity, token.to_owned()));
         };

@@ -23,7 +23,8 @@ use crate::certificate;
 pub(super) const EVENT_QUERIES_MAX: usize = 8;
 
 pub(super) async fn observe_environment(client: &Client, observed: &Observed, pods: &ObjectList<Pod>) -> Environment {
-    let (cluster, namespace) = (&observed.cluster, observed.cluster.namespace().unwrap_or_default());
+    let cluster = &observed.cluster;
+    let namespace = observed.cluster.namespace().unwrap_or_default();
     let (foreign_pdbs, password, default_passwords, certificate, (pod_rejections, pending_scale_ups)) = tokio::join!(
         foreign_pdbs(client, &namespace, pods),
         password_problem(client, &namespace, cluster),
@@ -82,7 +83,8 @@ async fn default_passwords(
     observed: &Observed,
 ) -> BTreeMap<SecretKey, Result<PasswordDigests, PasswordProblem>> {
     let sources: Vec<SecretKey> = password_sources(observed).into_iter().flatten().collect();
-    let (api, mut found) = (Api::<Secret>::namespaced(client.clone(), namespace), BTreeMap::new());
+    let api = Api::<Secret>::namespaced(client.clone(), namespace);
+    let mut found = BTreeMap::new();
     for source in sources.iter().filter(|_| sources.len() > 1) {
         if let Ok(secret) = with_timeout("get secret", api.get_opt(&source.name)).await {
             found.insert(source.clone(), passwords(secret.as_ref(), &source.key));
@@ -137,7 +139,8 @@ async fn read_events(
     let answers = futures::stream::iter(queries)
         .map(|(id, uid)| async move { (id, events_about(client, namespace, &uid).await) });
     let answers: Vec<(MemberId, Vec<Event>)> = answers.buffer_unordered(EVENT_QUERIES_MAX).collect().await;
-    let (mut rejections, mut pending_scale_ups) = (BTreeMap::new(), BTreeSet::new());
+    let mut rejections = BTreeMap::new();
+    let mut pending_scale_ups = BTreeSet::new();
     for (id, events) in answers {
         let newest = events
             .iter()

@@ -168,7 +168,8 @@ mod tests {
 
     #[test]
     fn a_replacement_patch_removes_unwanted_fields_at_every_depth() {
-        let (present, wanted) = (json!({"a": 1, "b": {"c": 2, "d": 3}}), json!({"b": {"c": 4}, "e": [5]}));
+        let present = json!({"a": 1, "b": {"c": 2, "d": 3}});
+        let wanted = json!({"b": {"c": 4}, "e": [5]});
         assert_eq!(replacement_patch(&present, &wanted), json!({"a": null, "b": {"c": 4, "d": null}, "e": [5]}));
     }
 

@@ -57,8 +57,8 @@ pub(crate) fn job_pod(pod: &Pod) -> observed::Pod {
 fn summarize_pod(own_names: &[&str], pod: &Pod) -> observed::Pod {
     let status = pod.status.clone().unwrap_or_default();
     let conditions = status.conditions.unwrap_or_default();
-    let (containers, inits) =
-        (status.container_statuses.unwrap_or_default(), status.init_container_statuses.unwrap_or_default());
+    let containers = status.container_statuses.unwrap_or_default();
+    let inits = status.init_container_statuses.unwrap_or_default();
     let own = containers.iter().find(|container| own_names.contains(&container.name.as_str()));
     let sidecar = own.and_then(|own| sidecar_problem(own, &inits, &containers));
     let is_blocked = sidecar.as_ref().is_some_and(|problem| problem.reason == names::SIDECAR_NOT_STARTED);
@@ -138,7 +138,8 @@ fn memory_limit(pod: &Pod) -> Option<Bytes> {
 fn lowered_limit(pod: &Pod) -> Option<observed::PodProblem> {
     let minimum =
         member_container(pod)?.env.iter().flatten().find(|variable| variable.name == names::MEMORY_LIMIT_MIN)?;
-    let (limit, minimum) = (memory_limit(pod)?, Bytes::parse(minimum.value.as_ref()?).ok()?);
+    let limit = memory_limit(pod)?;
+    let minimum = Bytes::parse(minimum.value.as_ref()?).ok()?;
     (limit < minimum).then(|| observed::PodProblem {
         reason: "MemoryLimitLowered".to_owned(),
         message: format!(

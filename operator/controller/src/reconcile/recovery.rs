@@ -45,7 +45,8 @@ impl KubernetesSite {
 
 impl Site for KubernetesSite {
     async fn survey(&mut self) -> anyhow::Result<Survey> {
-        let (namespace, name) = (&self.namespace, &self.name);
+        let namespace = &self.namespace;
+        let name = &self.name;
         let cluster = read(&self.client, namespace, name).await?;
         let cluster =
             cluster.ok_or_else(|| anyhow::anyhow!("there is no CacheCluster {name} in namespace {namespace}"))?;

@@ -22,9 +22,11 @@ pub(super) async fn observe(
     if members.all(|id| observed.workloads.contains_key(id)) {
         return Ok(BTreeMap::new());
     }
-    let (cluster, mut checks) = (&observed.cluster, BTreeMap::new());
+    let cluster = &observed.cluster;
+    let mut checks = BTreeMap::new();
     let api: Api<Job> = Api::namespaced(client.clone(), &cluster.namespace().unwrap_or_default());
-    let (uid, component) = (cluster.uid().unwrap_or_default(), build::ROOM_CHECK);
+    let uid = cluster.uid().unwrap_or_default();
+    let component = build::ROOM_CHECK;
     let selector = format!("app.kubernetes.io/component={component},{}={uid}", names::LABEL_CLUSTER);
     for job in with_timeout("list jobs", api.list(&ListParams::default().labels(&selector))).await? {
         let (Some(id), Some(created_at)) = (member_of(job.labels()), job.creation_timestamp()) else { continue };

@@ -409,7 +409,8 @@ async fn a_port_that_somebody_added_to_our_service_stays_and_costs_no_request() 
 fn abandoned_and_completed_replacements_have_different_events() {
     use ringmaster_ring::{Command, ReplaceReason, ReserveMember, Ring};
     let ring: Ring = serde_json::from_str(include_str!("../../../../ring/tests/golden/ring-0.1.json")).unwrap();
-    let (member, spare) = (MemberId(2), ring.next_serial);
+    let member = MemberId(2);
+    let spare = ring.next_serial;
     let wanted = ReserveMember {
         if_next_serial: spare,
         shard: ring.members[&member].shard,

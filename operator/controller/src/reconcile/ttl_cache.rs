@@ -15,7 +15,8 @@ impl<T: Clone> TtlCache<T> {
     }
 
     pub(super) fn insert(&self, uid: &str, value: T, lifetime: Duration) {
-        let (mut values, now) = (self.0.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        let mut values = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let now = Instant::now();
         values.retain(|_, (expiry, _)| now < *expiry);
         values.insert(uid.to_owned(), (now + lifetime, value));
     }

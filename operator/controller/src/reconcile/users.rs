@@ -41,7 +41,8 @@ impl Passwords {
     /// Reads the passwords from the Secrets that `auth.users` refers to.
     pub(super) async fn of_users(&self, client: &Client, cluster: &CacheCluster) -> UserPasswords {
         let id = (cluster.namespace().unwrap_or_default(), cluster.name_any());
-        let (generation, annotations) = (cluster.metadata.generation, cluster.annotations().clone());
+        let generation = cluster.metadata.generation;
+        let annotations = cluster.annotations().clone();
         if let Some(known) = self.cached(&id)
             && known.generation == generation
             && known.annotations == annotations

@@ -92,7 +92,8 @@ pub fn run_job(options: JobOptions) -> anyhow::Result<ExitCode> {
     );
     let token = std::fs::read_to_string(&token_file).with_context(|| token_file.display().to_string())?;
     let outcome = block_on(async {
-        let (client, credentials) = (RingClient::new(cluster, &token, members, tls), Credentials::from_env());
+        let client = RingClient::new(cluster, &token, members, tls);
+        let credentials = Credentials::from_env();
         match task {
             Task::Backup { url, deadline_seconds, run, keep } => {
                 let trigger =

@@ -70,7 +70,8 @@ impl RdbObject {
         let (bucket, path) = rest.split_once('/').unwrap_or((rest, ""));
         let root: Location = format!("s3://{bucket}").parse().map_err(|_| invalid())?;
         let is_folder = path.is_empty() || path.ends_with('/');
-        let (location, path) = (root.child(path), Path::parse(path).map_err(|_| invalid())?);
+        let location = root.child(path);
+        let path = Path::parse(path).map_err(|_| invalid())?;
         let Storage(fail_fast) = Storage::open(bucket, credentials, SHORT_RETRY_TIMEOUT)?;
         let storage = Storage::open(bucket, credentials, Duration::MAX)?;
         let object =
@@ -88,7 +89,8 @@ impl RdbObject {
         let list = async |path| {
             fail_fast.list_with_delimiter(Some(&path)).await.map_err(|error| storage_failure("list", &location, &error))
         };
-        let (mut listed, mut others) = (list(path).await?, Vec::new());
+        let mut listed = list(path).await?;
+        let mut others = Vec::new();
         for folder in listed.common_prefixes {
             match is_aof_folder(folder.as_ref()) {
                 true => listed.objects.extend(list(folder).await?.objects),

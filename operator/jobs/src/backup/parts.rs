@@ -40,7 +40,8 @@ pub(super) async fn write(
         Ok(())
     };
     let upload = async {
-        let (attempt, mut parts) = (rand::random(), Vec::new());
+        let attempt = rand::random();
+        let mut parts = Vec::new();
         while let Some(bytes) = receiver.recv().await {
             let name = BackupPart::name(shard, attempt, parts.len());
             let part = BackupPart { name, bytes: bytes.len() as u64, sha256: sha256(&bytes) };

@@ -77,7 +77,8 @@ async fn begin(
 
 /// Fails if the cluster would evict keys that the backup's cluster kept, as happens when a spec lacks `memory.policy`.
 async fn check_policy(client: &RingClient, index: &BackupIndex, ring: &Ring) -> Result<(), Failure> {
-    let (former, all) = (&index.policy, summaries(client, ring).await?);
+    let former = &index.policy;
+    let all = summaries(client, ring).await?;
     let mut policies = all.iter().map(|shard| &shard.eviction);
     let evicting = policies.find(|policy| !former.is_empty() && Evicts::of_policy(policy) > Evicts::of_policy(former));
     let Some(policy) = evicting else { return Ok(()) };

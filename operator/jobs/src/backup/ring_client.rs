@@ -32,7 +32,8 @@ pub struct RingClient {
 
 impl RingClient {
     pub fn new(cluster: ClusterUuid, token: &str, seeds: Vec<String>, has_tls: bool) -> Self {
-        let (members, token) = (Members::default(), token.trim().to_owned());
+        let members = Members::default();
+        let token = token.trim().to_owned();
         Self { cluster, token, members, seeds, has_tls, newest: Mutex::default() }
     }
 
@@ -40,7 +41,8 @@ impl RingClient {
     pub(crate) async fn ring(&self) -> Result<Arc<Ring>, Failure> {
         let (endpoints, mut problem) = self.candidates().await;
         let requests = futures::stream::iter(endpoints).map(|endpoint| self.fetch_ring(endpoint));
-        let (mut answers, mut rings) = (requests.buffer_unordered(CONCURRENT_REQUESTS), Vec::new());
+        let mut answers = requests.buffer_unordered(CONCURRENT_REQUESTS);
+        let mut rings = Vec::new();
         while rings.len() < RINGS_TO_COLLECT
             && let Some(answer) = answers.next().await
         {
@@ -93,7 +95,8 @@ impl RingClient {
     /// Returns the endpoints to ask, and the last DNS error, if any. The in-sync members of the last ring are included,
     /// in case the seeds have been replaced.
     async fn candidates(&self) -> (Vec<Endpoint>, String) {
-        let (mut endpoints, mut problem) = (BTreeSet::new(), String::new());
+        let mut endpoints = BTreeSet::new();
+        let mut problem = String::new();
         for seed in &self.seeds {
             match tokio::net::lookup_host(seed).await {
                 Ok(addresses) => endpoints.extend(

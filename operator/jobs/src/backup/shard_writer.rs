@@ -57,7 +57,9 @@ impl ShardWriter {
     pub(crate) async fn send(&mut self, piece: Bytes) -> Result<(), Failure> {
         let bytes = piece.len();
         self.await_room(bytes).await?;
-        let (client, primary, id) = (Arc::clone(&self.client), self.primary.clone(), self.next);
+        let client = Arc::clone(&self.client);
+        let primary = self.primary.clone();
+        let id = self.next;
         let request = tokio::spawn(async move { client.restore(&primary, id, piece).await });
         self.in_flight.push_back(SentPiece { bytes, request });
         self.next.piece += 1;

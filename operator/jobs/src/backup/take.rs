@@ -47,7 +47,8 @@ pub async fn take(
         BackupTrigger::Manual(run) => run.clone(),
         BackupTrigger::Schedule { .. } => schedule_run_name(&*with_retries(|_| client.ring()).await?),
     };
-    let (owner, deadline) = (Owner { cluster: client.cluster, run }, tokio::time::Instant::now() + timeout);
+    let owner = Owner { cluster: client.cluster, run };
+    let deadline = tokio::time::Instant::now() + timeout;
     let timed_out = |_| {
         Failure::new(
             "DeadlineExceeded",
@@ -172,7 +173,8 @@ async fn copy_shard(
     request: &SnapshotSpec,
     attempt: u32,
 ) -> Result<Vec<BackupPart>, Failure> {
-    let (ring, id) = (client.ring().await?, request.shard);
+    let ring = client.ring().await?;
+    let id = request.shard;
     let shard = ring.shards.get(&id).filter(|shard| shard.slots == request.slots && ring.moves.is_empty());
     let shard = shard.ok_or_else(|| Failure::new(SLOTS_MIGRATING, "waiting for slot migration to finish"))?;
     let copies = readable_copies(&ring, shard);

@@ -62,7 +62,8 @@ async fn run_with(
     let topology = source.discover().await?;
     servers.retain(|address, _| topology.shards.iter().any(|shard| shard.primary == *address));
     let ours = with_retries(|_| inspect::summaries(bridge)).await?;
-    let (mut check, mut infos) = (Checker { bridge, warnings: Vec::new(), losses: Vec::new() }, Vec::new());
+    let mut check = Checker { bridge, warnings: Vec::new(), losses: Vec::new() };
+    let mut infos = Vec::new();
     let mut durability = Durability::OF_A_CACHE;
     for shard in &topology.shards {
         let server = match servers.entry(shard.primary.clone()) {
@@ -154,7 +155,8 @@ impl Checker<'_> {
             self.warn("The source does not list its users: add those of your applications to spec.auth.users.".into());
             return Ok(());
         };
-        let (ring, users) = (self.bridge.ring(), users.iter().map(|user| String::from_utf8_lossy(user).into_owned()));
+        let ring = self.bridge.ring();
+        let users = users.iter().map(|user| String::from_utf8_lossy(user).into_owned());
         if let Some(users) = format_list(users.filter(|user| user != "default" && !ring.users.users.contains_key(user)))
         {
             self.warn(format!("Users are not copied; add those of your applications to spec.auth.users: {users}."));
@@ -163,7 +165,8 @@ impl Checker<'_> {
     }
 
     async fn check_settings(&mut self, server: &Server) -> Result<(), Failure> {
-        let (mut changed, mut is_readable) = (Vec::new(), false);
+        let mut changed = Vec::new();
+        let mut is_readable = false;
         // A Ringmaster source derives `proto-max-bulk-len` from `memory.clients`, so that setting is not compared.
         for (name, default) in SETTINGS.into_iter().filter(|(name, _)| !server.is_ringmaster || *name != BULK_LENGTH) {
             let value = server.setting(name).await?;
@@ -300,7 +303,8 @@ impl Checker<'_> {
         let is_too_long = |length: &Value| matches!(length, Value::Int(length) if length.unsigned_abs() > max);
         let too_long = keys.iter().zip(lengths.await?).find(|(_, length)| is_too_long(length));
         self.add_loss(too_long.map(|(key, _)| {
-            let (key, mib) = (describe_key(key), max >> 20);
+            let key = describe_key(key);
+            let mib = max >> 20;
             let message = format!(
                 "{key} is longer than the {mib} MiB that a client can read or change here. Raise memory.clients"
             );

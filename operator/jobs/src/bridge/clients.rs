@@ -58,7 +58,8 @@ async fn monitor_short_lived(source: &Source, address: &str, server: &Connection
         return None;
     }
     // Only their commands distinguish applications from health probes.
-    let (mut listed, mut output) = (client_list(server).await.ok()?, Vec::new());
+    let mut listed = client_list(server).await.ok()?;
+    let mut output = Vec::new();
     let mut stream = source.open(address).await.ok()?;
     stream.write_all(&cmd("MONITOR").get_packed_command()).await.and(stream.flush().await).ok()?;
     drop(timeout(MONITOR_DURATION, stream.take(MONITOR_BYTES_MAX).read_to_end(&mut output)).await);
@@ -100,7 +101,8 @@ fn uses_keys(command: &str) -> bool {
 fn parse_application(line: &str) -> Option<String> {
     let fields: BTreeMap<&str, &str> = line.split(' ').filter_map(|field| field.split_once('=')).collect();
     let field = |name: &str| fields.get(name).copied().unwrap_or_default();
-    let (host, name) = (field("addr").rsplit_once(':')?.0, field("name"));
+    let host = field("addr").rsplit_once(':')?.0;
+    let name = field("name");
     let is_replication = field("flags").contains(['S', 'M']);
     let is_tool = name == CLIENT_NAME || name == "redis_exporter" || name.starts_with("sentinel-");
     let is_probe = field("age").parse().is_ok_and(|age: u64| age < PROBE_AGE_S) && !uses_keys(field("cmd"));

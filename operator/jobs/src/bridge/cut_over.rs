@@ -151,7 +151,8 @@ impl CutOver<'_> {
         servers: &SourceServers,
         is_current: impl Future<Output = Result<(), Failure>>,
     ) -> Result<(), Failure> {
-        let (client, started) = (&self.bridge.client, Instant::now());
+        let client = &self.bridge.client;
+        let started = Instant::now();
         let hold_timeout = Duration::from_millis(self.wanted.hold_ms.into());
         client.configure(ring, ring.settings.with_stage(FollowStage::Holding)).await?;
         let timed_out = || {
@@ -219,9 +220,12 @@ impl CutOver<'_> {
         hold_timeout: Duration,
         is_current: impl Future<Output = Result<(), Failure>>,
     ) -> Result<(), Failure> {
-        let (client, if_version, if_epochs) = (&self.bridge.client, ring.settings_version.next(), ring.epochs());
+        let client = &self.bridge.client;
+        let if_version = ring.settings_version.next();
+        let if_epochs = ring.epochs();
         try_join_all(if_epochs.clone().into_iter().map(|(shard, epoch)| async move {
-            let (primary, hold) = (client.primary(ring, shard)?, (if_version, epoch));
+            let primary = client.primary(ring, shard)?;
+            let hold = (if_version, epoch);
             // Each call waits up to a second for the primary to hold requests.
             while !client.call::<bool>(&primary, "/v1/held", &hold).await.map_err(|error| Failure::of_member(&error))? {
             }

@@ -127,7 +127,8 @@ pub(super) async fn maintain(bridge: &Bridge, source: &Source) {
 
 /// Whether a primary has executed a write since the counts in `known` were taken. Adds new primaries to `known`.
 fn has_written(infos: &[Info], known: &mut SourceWrites) -> bool {
-    let (mut has_written, has_baseline) = (false, !known.is_empty());
+    let mut has_written = false;
+    let has_baseline = !known.is_empty();
     for info in infos {
         let (Some(id), writes) = (info.text("run_id").map(str::to_owned), count_writes(info)) else { continue };
         // A promoted replica's count includes the writes that it replicated, so it becomes the baseline. A restarted

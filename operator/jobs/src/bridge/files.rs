@@ -77,7 +77,8 @@ pub(super) async fn import(bridge: &Arc<Bridge>) -> Result<(), Failure> {
 async fn import_file(bridge: &Arc<Bridge>, file: &File, role: FileRole, loader: &mut Loader) -> Result<bool, Failure> {
     let (input, download) = file.open().await?;
     let (sender, mut receiver) = mpsc::channel(1);
-    let (reader, pieces) = (Arc::clone(bridge), Pieces::of_ring(&loader.ring));
+    let reader = Arc::clone(bridge);
+    let pieces = Pieces::of_ring(&loader.ring);
     let parse = blocking(move || parse(&reader, input, role, pieces, &sender));
     let send = async {
         let mut replay = None;
@@ -165,7 +166,10 @@ pub(super) fn copy_rdb(
     before_key: &mut dyn FnMut(&mut Pieces, RdbKey<'_>) -> Result<(), Failure>,
     send: &mut dyn FnMut(ShardId, Bytes) -> Result<(), Failure>,
 ) -> Result<Vec<Library>, Failure> {
-    let (mut keys, mut expired, mut skipped, mut name) = (0u64, 0u64, 0u64, Vec::new());
+    let mut keys = 0u64;
+    let mut expired = 0u64;
+    let mut skipped = 0u64;
+    let mut name = Vec::new();
     while let Some(key) = reader.next_key()? {
         if key.expires_at.zip(now).is_some_and(|(at, now)| at < now) {
             expired += 1;
@@ -201,7 +205,8 @@ fn copy_value(
     pieces: &mut Pieces,
     send: &mut dyn FnMut(ShardId, Bytes) -> Result<(), Failure>,
 ) -> Result<Option<u64>, Failure> {
-    let (mut sent, mut bytes) = (Ok(()), 0);
+    let mut sent = Ok(());
+    let mut bytes = 0;
     let read = reader.read_value(pieces, &mut |shard, piece| {
         if sent.is_ok() {
             bytes += piece.len() as u64;

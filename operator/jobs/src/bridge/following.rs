@@ -80,7 +80,8 @@ async fn copy_with_retries(bridge: &Arc<Bridge>, source: &Arc<Source>, requests:
     bridge.set_mixed_ages(sinks.iter().flat_map(|sink| &sink.initial.positions).any(sink::is_mixed));
     let mut delay = RETRY_DELAY_MIN;
     loop {
-        let (started, mut has_copied) = (Instant::now(), false);
+        let started = Instant::now();
+        let mut has_copied = false;
         let watch_for_copy = async {
             has_copied =
                 bridge.report.subscribe().wait_for(|report| report.phase == BridgePhase::Copying).await.is_ok();

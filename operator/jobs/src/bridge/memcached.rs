@@ -31,7 +31,8 @@ pub(super) async fn warm(bridge: &Arc<Bridge>, url: &SourceUrl) -> Result<(), Fa
     bridge.update_report(|report| {
         (report.phase, report.keys_total, report.keys_done, report.bytes_done) = (BridgePhase::Copying, items, 0, 0);
     });
-    let (mut loader, mut ambiguous) = (Loader::begin(bridge).await?, 0);
+    let mut loader = Loader::begin(bridge).await?;
+    let mut ambiguous = 0;
     for _ in 0..servers.len() {
         let Some((server, others)) = servers.split_first_mut() else { break };
         let mut listing = spool_keys(server, &bridge.task.spool_dir).await?;
@@ -81,7 +82,8 @@ async fn spool_keys(server: &mut Client, spool_dir: &Path) -> Result<BufReader<F
 }
 
 async fn next_keys(bridge: &Bridge, listing: &mut BufReader<File>) -> Result<Option<Vec<Vec<u8>>>, Failure> {
-    let (mut keys, mut lines) = (Vec::new(), listing.split(b'\n'));
+    let mut keys = Vec::new();
+    let mut lines = listing.split(b'\n');
     while keys.len() < BATCH_KEYS
         && let Some(line) = lines.next_segment().await.map_err(spool_failed)?
     {
@@ -94,7 +96,8 @@ async fn next_keys(bridge: &Bridge, listing: &mut BufReader<File>) -> Result<Opt
 }
 
 async fn copy(bridge: &Bridge, server: &mut Client, keys: &[Vec<u8>], loader: &mut Loader) -> Result<(), Failure> {
-    let (requested_at, max_ttl_s) = (now(), bridge.task.max_ttl_s);
+    let requested_at = now();
+    let max_ttl_s = bridge.task.max_ttl_s;
     server.request_items(keys).await?;
     for key in keys {
         let Some(item) = server.next_item().await? else { continue };

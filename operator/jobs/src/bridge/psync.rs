@@ -60,7 +60,9 @@ pub(super) async fn follow(bridge: &Arc<Bridge>, source: &Arc<Source>, barriers:
         tokio::time::sleep(pause).await;
         Some((source.discover().await, DISCOVER_INTERVAL))
     }));
-    let (mut streams, mut answers, mut problem_guard) = (Streams::default(), JoinSet::new(), ProblemGuard::new(bridge));
+    let mut streams = Streams::default();
+    let mut answers = JoinSet::new();
+    let mut problem_guard = ProblemGuard::new(bridge);
     loop {
         tokio::select! {
             Some(topology) = topologies.next() => match topology {

@@ -122,7 +122,8 @@ async fn send_reports(bridge: &Bridge) -> Infallible {
 
 /// Errors are ignored: a primary that misses a report gets the next one.
 async fn send_report(bridge: &Bridge) {
-    let (client, ring) = (&bridge.client, bridge.ring());
+    let client = &bridge.client;
+    let ring = bridge.ring();
     let report = bridge.report.borrow().clone();
     let primaries: Vec<_> = ring.shards.keys().filter_map(|shard| client.primary(&ring, *shard).ok()).collect();
     let sent = primaries.iter().map(|primary| client.call::<()>(primary, "/v1/bridge", &report));

@@ -200,7 +200,8 @@ impl Server {
         let read = |_| {
             let extension: Option<Vec<u8>> = if self.history.is_some() { parse(replies.next())? } else { None };
             let extension = extension.unwrap_or_default();
-            let (payload, expiry): (Option<Vec<u8>>, i64) = (parse(replies.next())?, parse(replies.next())?);
+            let payload: Option<Vec<u8>> = parse(replies.next())?;
+            let expiry: i64 = parse(replies.next())?;
             let (seconds, micros): (u64, u64) = if self.is_before_7 { parse(replies.next())? } else { (0, 0) };
             let base_ms = seconds.saturating_mul(1_000).saturating_add(micros / 1_000);
             let expires_at = u64::try_from(expiry).ok().map(|ms| UnixMs(base_ms.saturating_add(ms)));
@@ -229,7 +230,8 @@ impl Server {
     /// Converts an error from the source. Of a pipeline's errors, only the first is reported.
     fn failure(&self, error: RedisError) -> Failure {
         let first = error.clone().into_server_errors().and_then(|all| Some(all.first()?.1.clone()));
-        let (error, address) = (first.map_or(error, RedisError::from), &self.address);
+        let error = first.map_or(error, RedisError::from);
+        let address = &self.address;
         let (reason, problem) = match error.code() {
             Some("MOVED" | "ASK") => ("SourceChanged", "is resharding; wait until that has ended"),
             Some("NOPERM") => ("SourceCredentials", "forbids a command; allow it for the Secret's user"),
@@ -246,7 +248,9 @@ impl Server {
 impl DumpLimits {
     /// Splits keys into batches whose values [`Server::dump`] can read together. A larger value is a batch by itself.
     pub(super) fn batches<'k>(self, mut keys: &'k [KeyName], sizes: &[u64]) -> Vec<&'k [KeyName]> {
-        let (mut batches, mut count, mut bytes) = (Vec::new(), 0, 0_u64);
+        let mut batches = Vec::new();
+        let mut count = 0;
+        let mut bytes = 0_u64;
         for size in sizes {
             if count > 0 && bytes.saturating_add(*size) > self.batch_bytes {
                 batches.extend(keys.split_off(..count));

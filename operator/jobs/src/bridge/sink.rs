@@ -96,7 +96,8 @@ pub(super) async fn replace(
     keys: Vec<(KeyName, Option<Dump>)>,
     is_atomic: bool,
 ) -> Result<(), Failure> {
-    let (mut pieces, overwrite) = (new_pieces(sinks), sinks.first().and_then(Sink::overwrite));
+    let mut pieces = new_pieces(sinks);
+    let overwrite = sinks.first().and_then(Sink::overwrite);
     let decode = move || {
         for (KeyName { db, name }, dump) in keys {
             overwrite.iter().try_for_each(|overwrite| overwrite.seen.insert(db, &name))?;
@@ -119,7 +120,8 @@ pub(super) fn new_pieces(sinks: &[Sink]) -> Pieces {
 pub(super) async fn send_pieces(sinks: &mut [Sink], mut pieces: Pieces, is_atomic: bool) -> Result<(), Failure> {
     let all = &pieces.take_all();
     let sent = sinks.iter_mut().map(|sink| async move {
-        let (shard, mut steps) = (sink.shard, FollowSteps::default());
+        let shard = sink.shard;
+        let mut steps = FollowSteps::default();
         for (_, piece) in all.iter().filter(|(owner, _)| *owner == shard) {
             if is_atomic { steps.push_effects(piece) } else { sink.write_piece(piece).await? }
         }
@@ -180,7 +182,8 @@ pub(super) async fn send(bridge: &Bridge, shard: ShardId, piece: Bytes) -> Resul
 /// Sends a request to a shard's primary, with retries. While the cluster follows a source, it waits indefinitely for a
 /// primary or for memory, because giving up could cost a full copy.
 async fn request(bridge: &Bridge, shard: ShardId, route: &str, body: Bytes, retry: Retry) -> Result<Bytes, Failure> {
-    let (started, mut problem_guard) = (Instant::now(), ProblemGuard::new(bridge));
+    let started = Instant::now();
+    let mut problem_guard = ProblemGuard::new(bridge);
     loop {
         let ring = bridge.ring();
         if matches!(retry, Retry::InEpoch(epoch) if epoch != epoch_of(&ring, shard)) {
@@ -219,8 +222,10 @@ async fn send_to_primary(
     route: &str,
     body: Bytes,
 ) -> Result<(StatusCode, Bytes), Failure> {
-    let (client, mut rings) = (&bridge.client, bridge.ring.subscribe());
-    let (primary, epoch) = (client.primary(ring, shard)?, epoch_of(ring, shard));
+    let client = &bridge.client;
+    let mut rings = bridge.ring.subscribe();
+    let primary = client.primary(ring, shard)?;
+    let epoch = epoch_of(ring, shard);
     let path = format!("/v1/{route}?run={}&epoch={epoch}", bridge.run);
     tokio::select! {
         answer = client.members.send(&primary, Method::POST, &path, Some(&client.token), body, REQUEST_TIMEOUT) => {

@@ -62,7 +62,8 @@ impl Verifier<'_> {
     }
 
     async fn compare_source_keys(&mut self, server: &Server) -> Result<(), Failure> {
-        let (bridge, mut cursor) = (self.bridge, server.begin_scan().await?);
+        let bridge = self.bridge;
+        let mut cursor = server.begin_scan().await?;
         while let Some(mut keys) = server.scan(&mut cursor).await? {
             keys.retain(|key| !bridge.skips(&key.name));
             let sizes = server.sizes(&keys).await?;
@@ -97,7 +98,8 @@ impl Verifier<'_> {
     }
 
     async fn find_extra_keys(&mut self, server: &Server, slots: &[SlotRange]) -> Result<(), Failure> {
-        let (bridge, ring) = (self.bridge, self.bridge.ring());
+        let bridge = self.bridge;
+        let ring = self.bridge.ring();
         for (id, shard) in &ring.shards {
             let common = SlotRange::intersection(slots, &shard.slots);
             let mut cursors: Vec<_> = common.into_iter().map(|slots| KeyCursor { slots, hash: 0 }).collect();

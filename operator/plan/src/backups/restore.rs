@@ -30,7 +30,8 @@ impl RestoreTask {
     /// # Errors
     /// The reason why the task cannot be determined. The caller should then leave a running Job alone.
     pub fn of(observed: &Observed) -> Result<Option<Self>, Blocker> {
-        let (cluster, ring) = (&observed.cluster, observed.ring.as_ref());
+        let cluster = &observed.cluster;
+        let ring = observed.ring.as_ref();
         let following = ring.and_then(|ring| ring.settings.following.as_ref());
         let from = cluster.spec.restore_from.as_ref();
         let (url, secret_name, skip_keys) = match (following, &cluster.spec.follow, from) {

@@ -70,7 +70,8 @@ impl Schedule {
     /// idempotent.
     #[must_use]
     pub fn due(&self, cluster: &CacheCluster, present: &[CacheBackup], now: Timestamp) -> Option<CacheBackup> {
-        let (settings, last) = (cluster.spec.backup.as_ref()?, self.last(now)?);
+        let settings = cluster.spec.backup.as_ref()?;
+        let last = self.last(now)?;
         let left_s = self.next(now).map_or(i64::MAX, |next| next.as_second() - now.as_second());
         let name = format!("{}-{}", cluster.name_any(), last.strftime("%Y%m%d-%H%M"));
         let is_due = now.as_second() - last.as_second() <= LATE_S_MAX

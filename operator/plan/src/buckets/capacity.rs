@@ -27,7 +27,8 @@ pub(super) fn check_shards(ring: &Ring, memory_max: Bytes, others: &[&Bucket], n
         let left = quota_capacity(memory_max).saturating_sub(reserved_bytes(ring, shard, others.iter().copied()));
         let needed = reserved_bytes(ring, shard, [new]);
         if needed > left && others.iter().copied().chain([new]).any(is_here) {
-            let (needed, left) = (Bytes(needed).round_up_to_mebibytes(), Bytes(left >> 20 << 20));
+            let needed = Bytes(needed).round_up_to_mebibytes();
+            let left = Bytes(left >> 20 << 20);
             let why = format!(
                 "the bucket needs {needed} in shard {shard}, which has {left} left for buckets: request less memory, or raise the cluster's memory.max"
             );

@@ -46,7 +46,8 @@ impl BucketVerdict {
 /// The bucket's usage, summed over all primaries. `None` unless all of them have reported.
 #[must_use]
 pub fn usage(observed: &Observed, bucket: &Bucket) -> Option<(BucketUse, CompressionUse)> {
-    let (mut sum, mut compressed) = (BucketUse::default(), CompressionUse::default());
+    let mut sum = BucketUse::default();
+    let mut compressed = CompressionUse::default();
     for shard in observed.ring.as_ref()?.shards.values() {
         let status = observed.statuses.get(&shard.primary.member)?;
         let own = status.buckets.get(&bucket.db).copied().unwrap_or_default();
@@ -67,10 +68,8 @@ pub fn status(
     let former = resource.status.clone().unwrap_or_default();
     let BucketVerdict { applied, refusal, outage } = verdict;
     let not_ready = if applied.is_some() { outage } else { refusal };
-    let (served, accepted) = (
-        blocker("Served", "the bucket is available".to_owned()),
-        blocker("Accepted", "the spec is applied".to_owned()),
-    );
+    let served = blocker("Served", "the bucket is available".to_owned());
+    let accepted = blocker("Accepted", "the spec is applied".to_owned());
     let condition = |kind: &str, problem: &Option<Blocker>, fine: &Blocker| {
         let status = if problem.is_none() { "True" } else { "False" };
         let same = former.conditions.iter().find(|former| former.type_ == kind && former.status == status);

@@ -119,7 +119,8 @@ pub(super) fn resources(spec: &Spec, new: &NewMember) -> ResourceRequirements {
         let memory = ("memory".to_owned(), Quantity(memory.to_string()));
         std::iter::once(memory).chain(cpu.map(|cpu| ("cpu".to_owned(), Quantity(cpu)))).collect::<BTreeMap<_, _>>()
     };
-    let (memory, (cpu_request, cpu_limit)) = (memory(spec, new), cpu(spec, new));
+    let memory = memory(spec, new);
+    let (cpu_request, cpu_limit) = cpu(spec, new);
     let mut requests = amounts(memory.request(spec), cpu_request);
     let mut limits = amounts(memory.limit(), cpu_limit);
     // `size` does not become a limit: the kubelet evicts without waiting for a spare.

@@ -121,7 +121,8 @@ fn fewest_copies(view: &View<'_>, ring: &Ring) -> usize {
 /// only one per shard.
 fn primaries_selector(view: &View<'_>, ring: &Ring) -> String {
     let primaries: Vec<String> = shards::with_slots(ring).map(|(_, shard)| shard.primary.member.to_string()).collect();
-    let (cluster, member) = (names::LABEL_CLUSTER, names::LABEL_MEMBER);
+    let cluster = names::LABEL_CLUSTER;
+    let member = names::LABEL_MEMBER;
     format!("{cluster}={},{member} in ({})", view.spec.uid, primaries.join(","))
 }
 

@@ -95,7 +95,8 @@ pub(super) fn cpu(
     spec: &CacheClusterSpec,
     reject: &mut impl FnMut(&'static str, &str),
 ) -> (Option<String>, Option<String>) {
-    let (request, limit) = (non_empty(&spec.resources.requests.cpu), non_empty(&spec.resources.limits.cpu));
+    let request = non_empty(&spec.resources.requests.cpu);
+    let limit = non_empty(&spec.resources.limits.cpu);
     let mut microcores = |field, text: Option<&str>| {
         let parsed = Bytes::parse_scaled(text?, 1_000_000).filter(|cpu| cpu.0 > 0);
         if parsed.is_none() {

@@ -26,7 +26,8 @@ impl World {
                 continue;
             }
             self.workloads.get_mut(&id).unwrap().pod.as_mut().unwrap().starting_since = None;
-            let (boot, voter) = (BootId(self.random()), VoterId(self.random()));
+            let boot = BootId(self.random());
+            let voter = VoterId(self.random());
             let memory_limit = self.initial_limit(id);
             self.workloads.get_mut(&id).unwrap().pod.as_mut().unwrap().memory_limit = Some(memory_limit);
             let process = Process {

@@ -466,7 +466,8 @@ impl World {
             match next {
                 RecoveryStep::Restart { generation, members } => {
                     for member in members {
-                        let (boot, voter) = (BootId(self.random()), VoterId(self.random()));
+                        let boot = BootId(self.random());
+                        let voter = VoterId(self.random());
                         let process = self.processes.get_mut(&member).unwrap();
                         let former_boot = process.former_boot.or(Some(process.boot));
                         *process = Process { boot, voter, generation, former_boot, ..process.clone() };

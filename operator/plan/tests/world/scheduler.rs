@@ -21,8 +21,8 @@ impl World {
             self.workloads.iter().filter(|(_, w)| w.set.is_some()).map(|(id, _)| *id).collect();
         for id in pending {
             if self.workloads[&id].pod.is_none() && !self.refuses_pods && self.quota_admits(id) {
-                let (uid, priority) =
-                    (format!("pod-{}", self.random()), super::capacity::priority(&self.templates[&id]));
+                let uid = format!("pod-{}", self.random());
+                let priority = super::capacity::priority(&self.templates[&id]);
                 let workload = self.workloads.get_mut(&id).unwrap();
                 workload.pod = Some(Pod { priority, ..Pod::created(uid) });
             }
@@ -111,7 +111,8 @@ impl World {
     /// Whether the pods of two members must not share a node. A pod's required anti-affinity also binds pods that are
     /// scheduled later.
     fn must_not_share_node(&self, one: MemberId, other: MemberId) -> bool {
-        let (one, other) = (&self.templates[&one], &self.templates[&other]);
+        let one = &self.templates[&one];
+        let other = &self.templates[&other];
         has_anti_affinity(one, other) || has_anti_affinity(other, one)
     }
 }

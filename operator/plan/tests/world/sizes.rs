@@ -13,8 +13,8 @@ impl World {
     }
 
     pub(super) fn record_size(&mut self, id: MemberId) {
-        let (spec, set) =
-            (self.desired_spec.as_ref().unwrap(), self.workloads.get_mut(&id).unwrap().set.as_mut().unwrap());
+        let spec = self.desired_spec.as_ref().unwrap();
+        let set = self.workloads.get_mut(&id).unwrap().set.as_mut().unwrap();
         (set.template, set.recipe) = (spec.template.0.clone(), Some(spec.recipe()));
     }
 

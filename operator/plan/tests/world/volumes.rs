@@ -50,7 +50,8 @@ impl World {
 
     pub(super) fn record_pvc_templates(&mut self, spec: &Spec, new: &NewMember) {
         let class = build::desired_volumes(spec, new).first().and_then(|volume| volume.class.clone());
-        let (count, existing) = (VolumeClaim::created(spec, new).len(), self.storage.pvcs.get(&new.member));
+        let count = VolumeClaim::created(spec, new).len();
+        let existing = self.storage.pvcs.get(&new.member);
         assert!(existing.is_none_or(|existing| existing.len() == count), "{} would miss its files", new.member);
         self.storage.templates.insert(new.member, (VolumeClaim::created(spec, new), class.unwrap_or_default()));
     }

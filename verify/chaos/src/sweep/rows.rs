@@ -13,7 +13,8 @@ pub struct Row {
 }
 
 pub fn all() -> anyhow::Result<Vec<Row>> {
-    let (mut rows, mut kind) = (Vec::new(), Kind::None);
+    let mut rows = Vec::new();
+    let mut kind = Kind::None;
     for line in lines().filter(|line| !line.starts_with("skip ")) {
         if let Some(name) = line.strip_prefix('[').and_then(|line| line.strip_suffix(']')) {
             kind = Kind::parse(name)?;

@@ -19,7 +19,8 @@ struct Blocking<'a> {
 }
 
 pub fn start<'a>(client: &'a Client<'a>, mut rng: StdRng) -> NewWorkload<'a> {
-    let (worker, producer) = (client.session(&mut rng), client.session(&mut rng));
+    let worker = client.session(&mut rng);
+    let producer = client.session(&mut rng);
     let may_be_evicted = client.tenant.may_evict_any_key();
     Ok(Box::new(Blocking { may_be_evicted, worker, producer, rng, job: 0, is_blocked: false }))
 }

@@ -60,7 +60,8 @@ impl Collections<'_> {
     }
 
     fn requests_to_add(&mut self, number: usize) -> Vec<Request> {
-        let (keys, element) = (self.keys(), format!("{number:.<ELEMENT_BYTES$}"));
+        let keys = self.keys();
+        let element = format!("{number:.<ELEMENT_BYTES$}");
         let lines = COLLECTIONS.iter().zip(&keys).map(|((add, _), key)| {
             add.replace("KEY", key).replace("NUMBER", &number.to_string()).replace("ELEMENT", &element)
         });
@@ -113,7 +114,8 @@ impl Workload for Collections<'_> {
     }
 
     fn check_data(&mut self) -> anyhow::Result<()> {
-        let (keys, collections) = (self.keys(), self.read()?);
+        let keys = self.keys();
+        let collections = self.read()?;
         let swapped = collections[0].windows(2).find(|pair| pair[0] >= pair[1]);
         ensure!(swapped.is_none(), "{} has {swapped:?} out of order", keys[0]);
         let mut first_seen: Vec<Option<bool>> = vec![None; self.additions.len()];

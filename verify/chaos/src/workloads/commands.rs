@@ -187,7 +187,8 @@ impl Commands<'_> {
     /// Deletes a key from the reference that the cluster lacks, provided that the cluster may have evicted it.
     fn evict(&mut self, key: &[u8]) -> anyhow::Result<()> {
         let replies = self.reference.call_all(&[command(&[b"TTL", key]), command(&[b"DEL", key])])?;
-        let (has_ttl, existed) = (replies[0].integer() >= Some(0), replies[1] == Reply::Integer(1));
+        let has_ttl = replies[0].integer() >= Some(0);
+        let existed = replies[1] == Reply::Integer(1);
         ensure!(!existed || self.client.tenant.may_evict(has_ttl), "{} is gone, but had no TTL", short_value(key));
         Ok(())
     }

@@ -67,7 +67,8 @@ fn value(key: usize, version: usize) -> Vec<u8> {
         StdRng::seed_from_u64(0).fill_bytes(&mut noise);
         noise
     });
-    let (unit, len) = (format!("{version}@{key}."), version * 7_919 % (2 * VALUE_BYTES_MEAN));
+    let unit = format!("{version}@{key}.");
+    let len = version * 7_919 % (2 * VALUE_BYTES_MEAN);
     let noise = &NOISE[version * 104_729 % NOISE_BYTES..][..len / 4 * 3];
     [unit.repeat(1 + len / 4 / unit.len()).as_bytes(), noise].concat()
 }
@@ -136,7 +137,8 @@ impl Workload for Writer<'_> {
             self.write(&deleted.map(|key| (key, None)))?;
         }
         // Keys and fields that expire during the round test the comparison of copies.
-        let (name, ttl_ms) = (read[0], self.rng.gen_range(1..500));
+        let name = read[0];
+        let ttl_ms = self.rng.gen_range(1..500);
         self.session.pipeline(vec![
             request!("SET brief:{name} 1 PX {ttl_ms}"),
             request!("HSETEX brief PX {ttl_ms} FIELDS 1 {name} 1"),

@@ -35,7 +35,8 @@ pub fn start<'a>(client: &'a Client<'a>, rng: StdRng) -> NewWorkload<'a> {
 impl Workload for FreshReads<'_> {
     fn step(&mut self) -> anyhow::Result<()> {
         self.value += 1;
-        let (key, value) = (format!("fresh:{}", self.first_key + self.value % KEYS), self.value);
+        let key = format!("fresh:{}", self.first_key + self.value % KEYS);
+        let value = self.value;
         let writer = self.rng.gen_range(0..self.sessions.len());
         // The first read is in the write's pipeline, and must not overtake it, even behind a request to all copies.
         let mut pipeline = vec![request!("SET {key} {value}"), request!("GET {key}")];

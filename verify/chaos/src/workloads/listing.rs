@@ -59,7 +59,8 @@ impl Listing<'_> {
         let Some(mut connection) = memcached::reuse_or_connect(self.client, &mut self.connection)? else {
             return Ok(None);
         };
-        let (mut keys, mut line) = (BTreeSet::new(), exchange_line(&mut connection, "lru_crawler mgdump all\r\n")?);
+        let mut keys = BTreeSet::new();
+        let mut line = exchange_line(&mut connection, "lru_crawler mgdump all\r\n")?;
         while let Some(key) = line.strip_prefix("mg ") {
             keys.extend(key.starts_with("listed:").then(|| key.to_owned()));
             line = exchange_line(&mut connection, "")?;

@@ -58,7 +58,9 @@ struct Tracking<'a> {
 }
 
 pub fn start_tracking<'a>(client: &'a Client<'a>, mut rng: StdRng) -> NewWorkload<'a> {
-    let (mut reader, writer, copies) = (client.session(&mut rng), client.session(&mut rng), Readers::new(client));
+    let mut reader = client.session(&mut rng);
+    let writer = client.session(&mut rng);
+    let copies = Readers::new(client);
     reader.protocol = Protocol::Resp3;
     Ok(Box::new(Tracking { reader, writer, copies, hash_tag: rng.r#gen(), serial: 0, cached_key: None }))
 }
@@ -132,7 +134,8 @@ pub fn start_publishing<'a>(client: &'a Client<'a>, mut rng: StdRng) -> NewWorkl
 impl Workload for Publishing<'_> {
     fn step(&mut self) -> anyhow::Result<()> {
         self.page += 1;
-        let (page, key) = (self.page, format!("page:{}", self.page));
+        let page = self.page;
+        let key = format!("page:{}", self.page);
         // The first news of the write is its notification, if those are on and the page is even.
         let channel = format!("__keyspace@0__:{key}");
         let heard = if page.is_multiple_of(2) { &channel } else { "pages" };

@@ -82,13 +82,15 @@ impl RegisterClient<'_> {
         if *outcome == Outcome::Refused {
             return Ok(());
         }
-        let (Client { name, tenant, registers, .. }, reply) = (self.client, outcome.reply()?);
+        let Client { name, tenant, registers, .. } = self.client;
+        let reply = outcome.reply()?;
         let read = reply.filter(|reply| !matches!(reply, Reply::Simple(_))).map(number).transpose()?;
         // As in memcached, a `set` that runs out of memory deletes the old value. Its reply may be lost.
         let is_unstored = reply.is_some_and(|reply| reply.text() == MEMCACHED_OOM.as_bytes());
         let is_set_in_doubt = matches!(self.transport, Transport::Memcached(_)) && write.is_some() && reply.is_none();
         let may_vanish = is_unstored || is_set_in_doubt && tenant.may_get_oom || tenant.may_evict_any_key();
-        let (write, finished) = (write.filter(|_| !is_unstored), reply.map(|_| Instant::now()));
+        let write = write.filter(|_| !is_unstored);
+        let finished = reply.map(|_| Instant::now());
         registers.record(key, Operation { client: name.clone(), started, finished, read, write, may_vanish });
         Ok(())
     }

@@ -58,7 +58,8 @@ struct Renames<'a> {
 }
 
 pub fn start<'a>(client: &'a Client<'a>, mut rng: StdRng) -> NewWorkload<'a> {
-    let (session, prefix) = (client.session(&mut rng), client.key_prefix(&mut rng));
+    let session = client.session(&mut rng);
+    let prefix = client.key_prefix(&mut rng);
     // Without a hash tag, the random part gives each round other slots.
     let names = std::array::from_fn(|at| format!("{prefix}name{at}:{}", rng.r#gen::<u16>()));
     Ok(Box::new(Renames { client, session, rng, names, model: Model::new() }))
@@ -79,7 +80,8 @@ impl Workload for Renames<'_> {
 
 impl Renames<'_> {
     fn send_changes(&mut self) -> anyhow::Result<()> {
-        let (mut after, mut lines) = (self.model.clone(), Vec::new());
+        let mut after = self.model.clone();
+        let mut lines = Vec::new();
         for _ in 0..pick(&mut self.rng, &[1, 1, 1, 2, 4]) {
             lines.extend(self.random_change(&mut after));
         }
@@ -133,7 +135,8 @@ impl Renames<'_> {
             return in_database(temporary.0, lines);
         }
         let Some(key) = model.keys().choose(rng).cloned() else { return Vec::new() };
-        let ((database, name), other) = (key.clone(), 1 - key.0);
+        let (database, name) = key.clone();
+        let other = 1 - key.0;
         let target = (database, names[rng.gen_range(1..NAMES)].clone());
         let can_replace = target != key && (!model.contains_key(&target) || rng.gen_ratio(1, 50));
         let is_one_server = !client.cluster.scenario.cluster_mode;
@@ -238,7 +241,8 @@ impl Renames<'_> {
     /// Runs idempotent commands in each database, in one transaction. Returns the replies for each database.
     fn retry_in_both_databases(&mut self, lines: &[String]) -> anyhow::Result<[Vec<Reply>; 2]> {
         let lines: Vec<Line> = lines.iter().map(|line| (line.clone(), None)).collect();
-        let (count, both) = (lines.len(), [lines.clone(), in_database(1, lines)].concat());
+        let count = lines.len();
+        let both = [lines.clone(), in_database(1, lines)].concat();
         let reply = self.session.retry(&Request::Transaction(both.iter().map(|(line, _)| words(line)).collect()))?;
         ensure!(reply.elements().len() == both.len(), "a transaction returned {reply}");
         Ok([0, count + 1].map(|start| reply.elements()[start..start + count].to_vec()))

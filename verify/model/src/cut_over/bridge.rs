@@ -33,7 +33,9 @@ pub(crate) enum Step {
 }
 
 pub(super) fn add_steps(next: &mut Successors<'_, CutOverModel>) {
-    let (model, state, now) = (next.model, *next.state, next.state.bridge);
+    let model = next.model;
+    let state = *next.state;
+    let now = next.state.bridge;
     let mut add = |is_possible: bool, step: Step, change: &dyn Fn(&mut State)| {
         if is_possible && !state.is_serving {
             next.add(super::Step::Bridge(step), change);

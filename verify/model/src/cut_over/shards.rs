@@ -42,7 +42,8 @@ pub(crate) enum Step {
 }
 
 pub(super) fn add_steps(next: &mut Successors<'_, CutOverModel>, index: usize, now: Shard) {
-    let (model, state) = (next.model, *next.state);
+    let model = next.model;
+    let state = *next.state;
     let mut add = |is_possible: bool, step: Step, change: &dyn Fn(&mut State, &mut Shard)| {
         if is_possible {
             next.try_add(super::Step::Shard(index, step), |state| {

@@ -5,7 +5,8 @@ use super::state::{ELSEWHERE, Limits, Ring, Set, Wait, ids};
 use super::{Mutation, Next, Step};
 
 pub(super) fn add_steps(next: &mut Next<'_>) {
-    let (model, state) = (next.model, next.state);
+    let model = next.model;
+    let state = next.state;
     if let Some(wait) = state.succession {
         let is_leased =
             state.processes_where(|role| role.has_short_lease || (role.has_long_lease && wait == Wait::LongLease)) != 0;

@@ -39,7 +39,8 @@ pub(super) fn add_grant_expiries(next: &mut Next<'_>) {
 
 /// Only former and future primaries learn newer rings here. A newer ring could only make a replica renew fewer leases.
 fn learn(next: &mut Next<'_>, id: Id) {
-    let (process, view) = (*next.state.process(id), next.state.view(id));
+    let process = *next.state.process(id);
+    let view = next.state.view(id);
     for version in process.version + 1..=next.state.version {
         let newer = next.state.ring_at(version);
         if view.primary != id && newer.primary != id {
@@ -59,7 +60,8 @@ fn learn(next: &mut Next<'_>, id: Id) {
 /// A promoted replica becomes the active primary once the old primary has reported that it stopped, or the old
 /// primary's lease has expired (rules L5 and L6).
 fn activate(next: &mut Next<'_>, id: Id) {
-    let (model, state) = (next.model, next.state);
+    let model = next.model;
+    let state = next.state;
     let is_handover = state.view(id).handover_from != 0;
     let is_released = state.released == state.view(id).epoch;
     let skips = if is_handover { Mutation::HandoverIgnoresOwnGrant } else { Mutation::FailoverIgnoresOwnGrant };
@@ -74,7 +76,8 @@ fn activate(next: &mut Next<'_>, id: Id) {
 }
 
 fn hold_leases(next: &mut Next<'_>, id: Id, role: Role) {
-    let (model, state) = (next.model, next.state);
+    let model = next.model;
+    let state = next.state;
     if state.succession.is_none() && state.view(id).epoch == state.ring().epoch {
         let is_early = model.has(Mutation::LongLeaseBelowLevel) && state.leases == Leases::BelowLevel;
         let is_long = state.is_self_sufficient() || (is_early && state.is_healthy());
@@ -92,9 +95,11 @@ fn hold_leases(next: &mut Next<'_>, id: Id, role: Role) {
 
 /// A replica renews a primary's lease (rules L4 and L10).
 fn grant(next: &mut Next<'_>, from: Id, to: Id) {
-    let (model, state) = (next.model, next.state);
+    let model = next.model;
+    let state = next.state;
     let takes_part = |id, mutation| state.terminating & bit(id) == 0 || model.has(mutation);
-    let (view, epoch) = (state.view(from), state.view(to).epoch);
+    let view = state.view(from);
+    let epoch = state.view(to).epoch;
     // A primary of an older epoch must learn that it is deposed before it acts as a replica.
     let follows = (view.epoch <= epoch && view.primary != from) || model.has(Mutation::GrantInOlderEpoch);
     if follows
@@ -111,7 +116,8 @@ fn grant(next: &mut Next<'_>, from: Id, to: Id) {
 
 /// The primary proposes to add a replica, and from then on needs that replica's lease renewals too (rule L2).
 fn change_replicas(next: &mut Next<'_>, by: Id, role: Role) {
-    let (state, view) = (next.state, next.state.view(by));
+    let state = next.state;
+    let view = next.state.view(by);
     // A proposal based on an older version of the shard is not modelled: the ring would refuse it, and it could only
     // prevent replies.
     if role.adding == 0 && state.process(by).version == state.version && state.remaining.commits > 0 {

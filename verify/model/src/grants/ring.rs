@@ -78,7 +78,8 @@ fn promote(next: &mut Next<'_>, ring: Ring, to: Id) {
 
 /// Whether no former primary can still serve on its replicas' lease renewals (rules L7, L9 and L10).
 fn no_former_primary_can_serve(next: &Next<'_>, skips: Mutation) -> bool {
-    let (model, state) = (next.model, next.state);
+    let model = next.model;
+    let state = next.state;
     model.has(skips)
         || state.leases == Leases::BelowLevel
         || (state.leases == Leases::ReducedToOneCopy && model.has(Mutation::OneCopyForgetsLongLease))
@@ -90,7 +91,8 @@ fn no_former_primary_can_serve(next: &Next<'_>, skips: Mutation) -> bool {
 /// The ring declares a process gone, records that it has stopped taking part in lease renewals, or records its restart.
 /// The process keeps running in each case, except after a restart in the same pod.
 fn report_process(next: &mut Next<'_>, id: Id) {
-    let (remaining, ring) = (next.state.remaining, next.state.ring());
+    let remaining = next.state.remaining;
+    let ring = next.state.ring();
     if remaining.false_deaths > 0 && ring.in_sync & !ring.gone & bit(id) != 0 {
         next.add(Step::DeclareGone(id), |state| {
             state.remaining.false_deaths -= 1;

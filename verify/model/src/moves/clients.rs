@@ -5,7 +5,9 @@ use super::{Mutation, Step, Steps};
 
 impl Steps<'_> {
     pub(super) fn execute_requests(&mut self, id: MemberId) {
-        let (model, state, member) = (self.model, self.state, &self.state.members[id]);
+        let model = self.model;
+        let state = self.state;
+        let member = &self.state.members[id];
         let serves = state.serves_slot(id, model);
         if serves && state.writes < model.max_writes {
             self.try_add(Step::Write(id), |next| {
@@ -40,7 +42,8 @@ impl Steps<'_> {
     }
 
     pub(super) fn answer_writes(&mut self, id: MemberId) {
-        let (state, member) = (self.state, &self.state.members[id]);
+        let state = self.state;
+        let member = &self.state.members[id];
         for write in WRITES {
             let Some(length) = member.unanswered[write] else { continue };
             let acknowledge = |next: &mut State| {
@@ -57,7 +60,8 @@ impl Steps<'_> {
     }
 
     pub(super) fn answer_read(&mut self, id: MemberId) {
-        let (state, member) = (self.state, &self.state.members[id]);
+        let state = self.state;
+        let member = &self.state.members[id];
         let Some(read) = member.pending_read else { return };
         let answer = |next: &mut State| {
             next.has_stale_read |= !read.must_see.without(state.forfeited).is_subset(read.saw);
@@ -81,7 +85,8 @@ impl Steps<'_> {
 /// Whether this former primary replicates from a new primary that has committed the first `length` records of the
 /// former primary's log.
 fn successor_has_committed(state: &State, id: MemberId, length: u8) -> bool {
-    let (member, successor) = (&state.members[id], &state.members[peer_of(id)]);
+    let member = &state.members[id];
+    let successor = &state.members[peer_of(id)];
     member.stream_epoch > member.served_epoch
         && state.primary_view(peer_of(id)).is_some()
         && successor.served_epoch == member.stream_epoch

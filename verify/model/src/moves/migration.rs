@@ -10,7 +10,9 @@ use crate::collections::Table;
 
 impl Steps<'_> {
     pub(super) fn begin_or_abort_move(&mut self) {
-        let (model, counts, is_moving) = (self.model, self.state.counts, self.state.ring().is_moving);
+        let model = self.model;
+        let counts = self.state.counts;
+        let is_moving = self.state.ring().is_moving;
         let toggle = |ring: &mut Ring| {
             ring.is_moving = !is_moving;
             if !model.has(Mutation::MovesKeepVersions) {
@@ -33,12 +35,15 @@ impl Steps<'_> {
 
     /// The source shard's primary may stop serving (freeze) the slot at any time during a migration (rule M2).
     pub(super) fn freeze(&mut self, id: MemberId) {
-        let (model, state, shard) = (self.model, self.state, shard_of(id));
+        let model = self.model;
+        let state = self.state;
+        let shard = shard_of(id);
         let Some(freeze) = state.members[id].freeze.filter(|_| state.is_frozen(id)) else {
             if let Some(view) = state.primary_view(id).filter(|view| view.is_moving && view.owner == shard)
                 && !model.has(Mutation::NoFreeze)
             {
-                let (condition, log_length) = (view.shards[shard].condition(), state.members[id].log.length());
+                let condition = view.shards[shard].condition();
+                let log_length = state.members[id].log.length();
                 let freeze = Freeze { condition, log_length, has_timed_out: false };
                 self.add(Step::Freeze(id), |next| next.members[id].freeze = Some(freeze));
             }
@@ -59,7 +64,9 @@ impl Steps<'_> {
 
     /// The steps of the target shard's primary.
     pub(super) fn import(&mut self, id: MemberId) {
-        let (model, state, shard) = (self.model, self.state, shard_of(id));
+        let model = self.model;
+        let state = self.state;
+        let shard = shard_of(id);
         let Some(view) = state.primary_view(id).filter(|view| view.is_moving && view.owner != shard) else { return };
         self.start_import(id);
         if state.members[id].slot.import == Import::None {
@@ -76,7 +83,9 @@ impl Steps<'_> {
 
     /// The first record of an import empties the slot (rule M5).
     fn start_import(&mut self, id: MemberId) {
-        let (model, state, member) = (self.model, self.state, &self.state.members[id]);
+        let model = self.model;
+        let state = self.state;
+        let member = &self.state.members[id];
         let is_restart = member.slot.import != Import::None;
         let can_resume_from = |from: MemberId| {
             shard_of(from) != shard_of(id)
@@ -101,7 +110,8 @@ impl Steps<'_> {
 
     /// The target shard first receives a scan of the source shard's keys, in one step, and then the source shard's log.
     fn receive_data(&mut self, from: MemberId, to: MemberId) {
-        let (source, slot) = (&self.state.members[from], &self.state.members[to].slot);
+        let source = &self.state.members[from];
+        let slot = &self.state.members[to].slot;
         let position =
             SourcePosition { log: source.log, writes: source.slot.writes.length(), generation: source.slot.generation };
         if slot.import == Import::Started {
@@ -140,8 +150,10 @@ impl Steps<'_> {
     /// The source shard reports that it has stopped serving the slot, once its own replica and the target shard have
     /// its log up to that point (rule M3).
     fn receive_release(&mut self, from: MemberId, source_view: &Ring, to: MemberId) {
-        let (model, state) = (self.model, self.state);
-        let (source, slot) = (&state.members[from], &state.members[to].slot);
+        let model = self.model;
+        let state = self.state;
+        let source = &state.members[from];
+        let slot = &state.members[to].slot;
         let (condition, length) = match source.freeze {
             Some(freeze) => (freeze.condition, freeze.log_length),
             None if model.has(Mutation::NoFreeze) => (source_view.shards[shard_of(from)].condition(), 0),
@@ -161,7 +173,9 @@ impl Steps<'_> {
 
     /// The target shard's primary proposes to take the slot once its replica has all of the imported data (rule M4).
     fn propose_take(&mut self, id: MemberId, view: &Ring) {
-        let (state, member, to) = (self.state, &self.state.members[id], shard_of(id));
+        let state = self.state;
+        let member = &self.state.members[id];
+        let to = shard_of(id);
         let Some(source) = member.release else { return };
         let take = Take { to, source, target: view.shards[to].condition() };
         let is_replicated = state.committed(id) >= member.slot.import_end;
@@ -176,7 +190,9 @@ impl Steps<'_> {
     }
 
     pub(super) fn deliver_takes(&mut self) {
-        let (model, state, ring) = (self.model, self.state, self.state.ring());
+        let model = self.model;
+        let state = self.state;
+        let ring = self.state.ring();
         for &take in state.takes.iter() {
             let remove = |next: &mut State| next.takes.retain(|other| *other != take);
             if ring.is_moving && ring.owner != take.to && take.meets(model, ring, |current, wanted| current == wanted) {
@@ -195,7 +211,8 @@ impl Steps<'_> {
 
     /// A primary empties a slot that its shard neither owns nor imports, with a record in its log (rule M9).
     pub(super) fn empty_slot(&mut self, id: MemberId) {
-        let (state, slot) = (self.state, &self.state.members[id].slot);
+        let state = self.state;
+        let slot = &self.state.members[id].slot;
         let Some(view) = state.primary_view(id) else { return };
         let owns = view.owner == shard_of(id);
         let is_leftover = match self.model.mutation {

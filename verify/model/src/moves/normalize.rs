@@ -35,7 +35,8 @@ fn forget_expired_conditions(model: &MovesModel, state: &mut State) {
         Some(Mutation::TakeIgnoresSource | Mutation::TakeIgnoresSourceVersion | Mutation::MovesKeepVersions)
     );
     for id in member_ids() {
-        let (own, other) = (ring.shards[shard_of(id)], ring.shards[other_shard(shard_of(id))]);
+        let own = ring.shards[shard_of(id)];
+        let other = ring.shards[other_shard(shard_of(id))];
         let is_frozen = state.is_frozen(id);
         let member = &mut state.members[id];
         member.freeze.take_if(|freeze| !is_frozen && !freeze.has_timed_out);

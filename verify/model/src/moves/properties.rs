@@ -14,7 +14,8 @@ const LOG_LENGTH_MAX: u8 = 200;
 pub(super) fn violation(model: &MovesModel, state: &State) -> Option<Violation> {
     let ring = state.ring();
     let primary = ring.shards[ring.owner].primary;
-    let (serves, slot) = (state.is_primary_in(primary, ring), &state.members[primary].slot);
+    let serves = state.is_primary_in(primary, ring);
+    let slot = &state.members[primary].slot;
 
     if state.has_stale_read {
         Some(Violation::StaleRead)

@@ -6,7 +6,8 @@ use super::{MovesModel, Mutation, Step, Steps};
 impl Steps<'_> {
     /// A member may learn any newer ring, skipping those in between.
     pub(super) fn learn_ring(&mut self, id: MemberId) {
-        let (model, state) = (self.model, self.state);
+        let model = self.model;
+        let state = self.state;
         for index in state.members[id].rings_known()..=state.rings.latest_index() {
             self.add(Step::LearnRing { member: id, index }, |next| apply_ring(model, next, id, index));
         }
@@ -14,8 +15,12 @@ impl Steps<'_> {
 
     /// The primary sends its whole log and receives the acknowledgement, in one step.
     pub(super) fn replicate(&mut self, from: MemberId) {
-        let (state, shard, to) = (self.state, shard_of(from), peer_of(from));
-        let (primary, replica, epoch) = (&state.members[from], &state.members[to], state.members[from].served_epoch);
+        let state = self.state;
+        let shard = shard_of(from);
+        let to = peer_of(from);
+        let primary = &state.members[from];
+        let replica = &state.members[to];
+        let epoch = state.members[from].served_epoch;
         let is_outdated =
             epoch < replica.stream_epoch || state.view(to).is_some_and(|view| epoch < view.shards[shard].epoch);
         // Replication to a member that is outside the in-sync set and cannot join it would only add states.
@@ -45,9 +50,13 @@ impl Steps<'_> {
 
     /// The primary's proposal and its commit are one step.
     pub(super) fn change_in_sync_set(&mut self, id: MemberId) {
-        let (model, state, ring) = (self.model, self.state, self.state.ring());
-        let (shard, peer) = (shard_of(id), peer_of(id));
-        let (primary, replica) = (&state.members[id], &state.members[peer]);
+        let model = self.model;
+        let state = self.state;
+        let ring = self.state.ring();
+        let shard = shard_of(id);
+        let peer = peer_of(id);
+        let primary = &state.members[id];
+        let replica = &state.members[peer];
         if state.primary_view(id).is_none_or(|view| view.shards[shard].condition() != ring.shards[shard].condition()) {
             return;
         }
@@ -75,7 +84,9 @@ impl Steps<'_> {
 
     /// A failover or a handover to this replica.
     pub(super) fn promote(&mut self, id: MemberId) {
-        let (model, state, shard) = (self.model, self.state, self.state.ring().shards[shard_of(id)]);
+        let model = self.model;
+        let state = self.state;
+        let shard = self.state.ring().shards[shard_of(id)];
         if !state.is_live_copy(id) || shard.primary == id || shard.epoch == LAST_EPOCH {
             return;
         }
@@ -101,8 +112,12 @@ impl Steps<'_> {
 
     /// The new primary's steps in a handover.
     pub(super) fn continue_handover(&mut self, id: MemberId) {
-        let (model, state, shard, peer) = (self.model, self.state, shard_of(id), peer_of(id));
-        let (member, old_primary) = (&state.members[id], &state.members[peer]);
+        let model = self.model;
+        let state = self.state;
+        let shard = shard_of(id);
+        let peer = peer_of(id);
+        let member = &state.members[id];
+        let old_primary = &state.members[peer];
         let Some(view) = state.view(id) else { return };
         let epoch = view.shards[shard].epoch;
         if view.shards[shard].is_handing_over && is_promoted_by(state, id, view) {
@@ -142,7 +157,8 @@ impl Steps<'_> {
 
     /// A shard that has lost all of its copies resumes without data.
     pub(super) fn start_empty(&mut self, id: MemberId) {
-        let (state, shard) = (self.state, shard_of(id));
+        let state = self.state;
+        let shard = shard_of(id);
         let has_copy = state.is_live_copy(id) || state.is_live_copy(peer_of(id));
         if !has_copy && leases_have_expired(state, id) && state.ring().shards[shard].epoch < LAST_EPOCH {
             self.commit(Step::StartEmpty(id), |next, ring| {
@@ -159,8 +175,10 @@ impl Steps<'_> {
 
     /// Requesting a lease, the leader's decision and its reply are one step.
     pub(super) fn acquire_lease(&mut self, id: MemberId) {
-        let (state, shard) = (self.state, shard_of(id));
-        let (member, epoch) = (&state.members[id], state.ring().shards[shard].epoch);
+        let state = self.state;
+        let shard = shard_of(id);
+        let member = &state.members[id];
+        let epoch = state.ring().shards[shard].epoch;
         let is_current = |view: &Ring| state.is_named_primary(id, view) && view.shards[shard].epoch == epoch;
         if member.lease != epoch && member.served_epoch == epoch && state.view(id).is_some_and(is_current) {
             self.add(Step::AcquireLease(id), |next| next.members[id].lease = epoch);
@@ -191,7 +209,8 @@ fn leases_have_expired(state: &State, id: MemberId) -> bool {
 
 /// Whether the ring names this process as the primary of an epoch in which it has not started serving yet.
 fn is_promoted_by(state: &State, id: MemberId, ring: &Ring) -> bool {
-    let (member, epoch) = (&state.members[id], ring.shards[shard_of(id)].epoch);
+    let member = &state.members[id];
+    let epoch = ring.shards[shard_of(id)].epoch;
     state.is_named_primary(id, ring) && member.served_epoch != epoch && member.stream_epoch <= epoch
 }
 
@@ -212,7 +231,8 @@ fn apply_ring(model: &MovesModel, state: &mut State, id: MemberId, index: u8) {
 }
 
 fn become_primary(model: &MovesModel, state: &mut State, id: MemberId, ring: &Ring) {
-    let (shard, peer_slot) = (ring.shards[shard_of(id)], state.members[peer_of(id)].slot);
+    let shard = ring.shards[shard_of(id)];
+    let peer_slot = state.members[peer_of(id)].slot;
     let member = &mut state.members[id];
     if shard.starts_empty {
         member.log = Log::default();

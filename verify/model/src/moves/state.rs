@@ -292,7 +292,8 @@ impl State {
 
     /// Whether the member serves as the primary of the epoch that its shard has in this ring.
     pub(super) fn is_primary_in(&self, id: MemberId, ring: &Ring) -> bool {
-        let (member, epoch) = (&self.members[id], ring.shards[shard_of(id)].epoch);
+        let member = &self.members[id];
+        let epoch = ring.shards[shard_of(id)].epoch;
         self.is_named_primary(id, ring) && member.served_epoch == epoch && member.stream_epoch == epoch
     }
 

@@ -5,7 +5,9 @@ use super::state::{Id, ids};
 use super::{Mutation, Next, Step};
 
 pub(super) fn add_steps(next: &mut Next<'_>) {
-    let (model, state, write) = (next.model, next.state, next.state.write);
+    let model = next.model;
+    let state = next.state;
+    let write = next.state.write;
     for id in ids().filter(|id| state.member(*id).role.is_active) {
         execute(next, id);
         if write.is_held_by(id) {

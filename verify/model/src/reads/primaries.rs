@@ -18,7 +18,9 @@ pub(super) fn add_steps(next: &mut Next<'_>, id: Id) {
 
 /// Only former and future primaries learn newer rings here, and the reader if slots may move.
 fn learn(next: &mut Next<'_>, id: Id) {
-    let (model, member, view) = (next.model, next.state.member(id), next.state.view(id));
+    let model = next.model;
+    let member = next.state.member(id);
+    let view = next.state.view(id);
     for version in member.version + 1..=next.state.version {
         let newer = next.state.ring_at(version);
         if view.primary != id && newer.primary != id && !(id == model.reader && model.limits.moves > 0) {
@@ -50,10 +52,11 @@ fn renew_lease(next: &mut Next<'_>, id: Id) {
 
 /// The steps after which writes no longer reach the reader first (rules R7 and R9).
 fn stop_including_reader(next: &mut Next<'_>, id: Id) {
-    let (model, remaining) = (next.model, next.state.remaining);
+    let model = next.model;
+    let remaining = next.state.remaining;
     let is_free = |mutation| next.state.member(id).issued_ticks == 0 || model.has(mutation);
-    let (may_freeze, may_change_acks) =
-        (is_free(Mutation::FreezeIgnoresReadLease), is_free(Mutation::AcksIgnoreReadLease));
+    let may_freeze = is_free(Mutation::FreezeIgnoresReadLease);
+    let may_change_acks = is_free(Mutation::AcksIgnoreReadLease);
     if remaining.moves > 0 && may_freeze {
         next.add(Step::FreezeSlots(id), |state| state.member_mut(id).role.has_frozen_slots = true);
     }
@@ -67,7 +70,8 @@ fn stop_including_reader(next: &mut Next<'_>, id: Id) {
 
 /// A primary that has stopped for a handover tells its successor, unless a third member has a read lease (rule R5).
 fn release(next: &mut Next<'_>, id: Id) {
-    let (model, view) = (next.model, next.state.view(id));
+    let model = next.model;
+    let view = next.state.view(id);
     let is_free = next.state.member(id).issued_ticks == 0 || view.primary == model.reader;
     if is_free || model.has(Mutation::ReleaseIgnoresReadLease) {
         next.add(Step::Release(id), |state| {
@@ -82,7 +86,9 @@ fn release(next: &mut Next<'_>, id: Id) {
 /// A promoted member serves once its predecessor has released the shard, or can have no lease any more. It drops its
 /// own read lease, but still honours those that it issued in an earlier epoch (rules R3 and R5).
 fn activate(next: &mut Next<'_>, id: Id) {
-    let (model, state, view) = (next.model, next.state, next.state.view(id));
+    let model = next.model;
+    let state = next.state;
+    let view = next.state.view(id);
     let is_over = state.member(id).granted_ticks == 0 && (view.handover_from.is_none() || state.leader_ticks == 0);
     if state.released != view.epoch && !is_over {
         return;

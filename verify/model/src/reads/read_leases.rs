@@ -15,7 +15,9 @@ pub(super) fn add_steps(next: &mut Next<'_>) {
 
 /// Rules R2, R6, R7, R8 and R9.
 fn issue(next: &mut Next<'_>, id: Id) {
-    let (model, state, member) = (next.model, next.state, next.state.member(id));
+    let model = next.model;
+    let state = next.state;
+    let member = next.state.member(id);
     let is_forbidden = member.role.has_frozen_slots && !model.has(Mutation::IssuedWhileFrozen)
         || member.role.acks_alone && !model.has(Mutation::IssuedWithAcksAtPrimary);
     if is_forbidden || !state.follows(model.reader, id) {
@@ -34,7 +36,8 @@ fn issue(next: &mut Next<'_>, id: Id) {
 
 /// The reader stops reading, and ends its stream with a message that says so (rule R6).
 fn give_back(next: &mut Next<'_>) {
-    let (model, state) = (next.model, next.state);
+    let model = next.model;
+    let state = next.state;
     if state.read_lease.ticks > 0 {
         next.add(Step::GiveBack, |state| {
             state.give_back_in_flight = Some(state.read_lease.issuer);

@@ -6,7 +6,8 @@ use super::{Mutation, Next, Step};
 use crate::collections::Set;
 
 pub(super) fn add_steps(next: &mut Next<'_>) {
-    let (state, ring) = (next.state, next.state.ring());
+    let state = next.state;
+    let ring = next.state.ring();
     if state.remaining.commits == 0 {
         return;
     }

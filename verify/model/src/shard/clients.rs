@@ -7,7 +7,8 @@ use crate::collections::Set;
 
 impl Steps<'_> {
     pub(super) fn execute_requests(&mut self, id: MemberId) {
-        let (model, state) = (self.model, self.state);
+        let model = self.model;
+        let state = self.state;
         let member = &state.members[id];
         if !state.executes_requests(id) {
             return;
@@ -50,7 +51,8 @@ impl Steps<'_> {
     }
 
     pub(super) fn answer_read(&mut self, id: MemberId) {
-        let (model, member) = (self.model, &self.state.members[id]);
+        let model = self.model;
+        let member = &self.state.members[id];
         let Some(read) = member.pending_read.filter(|read| read.epoch == member.served_epoch) else { return };
         let is_committed = self.state.committed(id, model) >= read.log_length;
         let may_reply = member.has_lease() || model.has(Mutation::ReplyWithoutLease);

@@ -7,7 +7,8 @@ use super::{Mutation, Step, Steps};
 impl Steps<'_> {
     /// The process restarts at once with a new boot ID. Its proposals stay in flight.
     pub(super) fn crash(&mut self, id: MemberId) {
-        let (model, member) = (self.model, &self.state.members[id]);
+        let model = self.model;
+        let member = &self.state.members[id];
         if self.state.counts.crashes >= model.limits.crashes {
             return;
         }
@@ -34,7 +35,10 @@ impl Steps<'_> {
 
     /// The leader may suspect any primary, even a healthy one.
     pub(super) fn decide_failover(&mut self, candidate: MemberId) {
-        let (model, state, ring, leader) = (self.model, self.state, self.state.ring(), &self.state.leader);
+        let model = self.model;
+        let state = self.state;
+        let ring = self.state.ring();
+        let leader = &self.state.leader;
         let Some(boot) = ring.in_sync[candidate].filter(|_| ring.primary != candidate) else { return };
         let leases_have_expired = match model.mutation {
             Some(Mutation::FailoverIgnoresLeases) => true,

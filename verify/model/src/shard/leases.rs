@@ -7,8 +7,11 @@ use crate::collections::Set;
 impl Steps<'_> {
     /// The request and the leader's decision are one step. The reply arrives in a later one.
     pub(super) fn request_lease(&mut self, id: MemberId) {
-        let (model, state, ring) = (self.model, self.state, self.state.ring());
-        let (member, leader) = (&state.members[id], &state.leader);
+        let model = self.model;
+        let state = self.state;
+        let ring = self.state.ring();
+        let member = &state.members[id];
+        let leader = &state.leader;
         let Some(view) = state.view(id) else { return };
         let names_it = |ring: &Ring| {
             ring.primary == id && (ring.primary_boot == member.boot || model.has(Mutation::RoleIgnoresBoot))
@@ -41,7 +44,8 @@ impl Steps<'_> {
     }
 
     pub(super) fn receive_lease(&mut self, id: MemberId) {
-        let (model, state) = (self.model, self.state);
+        let model = self.model;
+        let state = self.state;
         let Some(reply) = state.members[id].lease_reply else { return };
         self.add(Step::ReceiveLease(id), |next| {
             let member = &mut next.members[id];

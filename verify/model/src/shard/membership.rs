@@ -8,14 +8,16 @@ use crate::collections::Set;
 impl Steps<'_> {
     /// A member may learn any newer ring, skipping those in between.
     pub(super) fn learn_ring(&mut self, id: MemberId) {
-        let (model, state) = (self.model, self.state);
+        let model = self.model;
+        let state = self.state;
         for index in state.members[id].view.map_or(0, |index| index + 1)..=state.rings.latest_index() {
             self.add(Step::LearnRing { member: id, index }, |next| apply_ring(model, next, id, index));
         }
     }
 
     pub(super) fn propose_changes(&mut self, by: MemberId, member: MemberId) {
-        let (model, state) = (self.model, self.state);
+        let model = self.model;
+        let state = self.state;
         let primary = &state.members[by];
         let Some(view) = state.view(by).filter(|view| state.acts_as_primary(by) && !view.retired.contains(member))
         else {
@@ -69,7 +71,8 @@ impl Steps<'_> {
     }
 
     pub(super) fn deliver_proposals(&mut self) {
-        let (model, state) = (self.model, self.state);
+        let model = self.model;
+        let state = self.state;
         for &proposal in state.proposals.iter() {
             let take = |next: &mut State| next.proposals.retain(|other| *other != proposal);
             self.try_add(Step::DeliverProposal(proposal), |next| {
@@ -83,7 +86,9 @@ impl Steps<'_> {
     }
 
     pub(super) fn retire(&mut self, id: MemberId) {
-        let (model, state, ring) = (self.model, self.state, self.state.ring());
+        let model = self.model;
+        let state = self.state;
+        let ring = self.state.ring();
         let remaining = member_ids().filter(|other| *other != id && ring.in_sync[*other].is_some()).count();
         if state.counts.retirements < model.limits.retirements
             && !ring.retired.contains(id)
@@ -143,7 +148,8 @@ fn send(state: &mut State, proposal: Proposal) -> bool {
 
 /// The ring that results from the proposal, or `None` if it is refused.
 fn decide(model: &ShardModel, state: &mut State, proposal: Proposal) -> Option<Ring> {
-    let (mut ring, id) = (*state.ring(), proposal.member);
+    let mut ring = *state.ring();
+    let id = proposal.member;
     let has_version = ring.version == proposal.version || model.has(Mutation::ProposalsIgnoreVersion);
     let is_current = (ring.epoch == proposal.epoch && has_version) || model.has(Mutation::ProposalsUnconditional);
     if !is_current || ring.retired.contains(id) {

@@ -11,7 +11,8 @@ const ROUNDS: usize = 40;
 const STEPS_PER_ROUND: usize = 60;
 
 pub(super) fn violation(model: &ShardModel, state: &State) -> Option<Violation> {
-    let (ring, members) = (state.ring(), &state.members);
+    let ring = state.ring();
+    let members = &state.members;
     let primary = &members[ring.primary];
     let primary_serves = primary.served_epoch == ring.epoch;
     let has_all_writes = |id: MemberId| state.observed.is_subset(members[id].writes());
@@ -57,7 +58,8 @@ pub(super) fn recovers(model: &ShardModel, mut state: State) -> bool {
 
 /// The primary serves with a lease, its whole log is committed, and the in-sync set has no dead process.
 fn is_healthy(model: &ShardModel, state: &State) -> bool {
-    let (ring, id) = (state.ring(), state.ring().primary);
+    let ring = state.ring();
+    let id = state.ring().primary;
     let primary = &state.members[id];
     let must_answer_all = model.former_primary_answers && is_planned(state);
     state.acts_as_primary(id)
@@ -104,7 +106,8 @@ fn exchange_messages(model: &ShardModel, state: &mut State) {
 /// leases.
 fn time_out(model: &ShardModel, state: &mut State) {
     let before = *state;
-    let (ring, id) = (before.ring(), before.ring().primary);
+    let ring = before.ring();
+    let id = before.ring().primary;
     let primary = &before.members[id];
     let model = ShardModel { limits: Counts { failovers: 1, removals: 1, ..Counts::default() }, ..*model };
     if ring.primary_boot != primary.boot {

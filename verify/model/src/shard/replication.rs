@@ -7,7 +7,8 @@ use crate::collections::Set;
 impl Steps<'_> {
     /// The primary sends its whole log and receives the acknowledgement, in one step.
     pub(super) fn replicate(&mut self, from: MemberId, to: MemberId) {
-        let (model, state) = (self.model, self.state);
+        let model = self.model;
+        let state = self.state;
         let Some(view) = state.view(from).filter(|_| state.acts_as_primary(from)) else { return };
         // Replication to a member that is outside the in-sync set and cannot join it would only add states.
         let matters = view.in_sync[to].is_some()
@@ -21,7 +22,8 @@ impl Steps<'_> {
     }
 
     pub(super) fn advance_commit_mark(&mut self, id: MemberId) {
-        let (model, state) = (self.model, self.state);
+        let model = self.model;
+        let state = self.state;
         if model.former_primary_answers && state.acts_as_primary(id) && state.members[id].has_lease() {
             let mark = state.members[id].commit_mark.max(state.committed(id, model));
             self.add(Step::AdvanceCommitMark(id), |next| next.members[id].commit_mark = mark);
@@ -29,7 +31,8 @@ impl Steps<'_> {
     }
 
     pub(super) fn start_handover(&mut self, to: MemberId) {
-        let (model, state) = (self.model, self.state);
+        let model = self.model;
+        let state = self.state;
         let Some(boot) = state.ring().in_sync[to].filter(|_| state.ring().primary != to) else { return };
         let is_allowed = state.ring().handover_from.is_none() || model.has(Mutation::OverlappingHandovers);
         if is_allowed && state.counts.handovers < model.limits.handovers {
@@ -44,7 +47,8 @@ impl Steps<'_> {
     /// The old primary stopped executing when it learned of the handover. It now sends the new primary its last
     /// records, and the `Release` message that says that it has stopped.
     pub(super) fn release(&mut self, id: MemberId) {
-        let (model, member) = (self.model, &self.state.members[id]);
+        let model = self.model;
+        let member = &self.state.members[id];
         let Some(view) = self.state.view(id).filter(|view| view.handover_from == Some(id)) else { return };
         let is_frozen = member.owns_stream() && member.served_epoch < view.epoch;
         let may_release = (is_frozen && member.served_epoch + 1 == view.epoch)
@@ -58,7 +62,8 @@ impl Steps<'_> {
     }
 
     pub(super) fn finish_handover(&mut self, id: MemberId) {
-        let (state, ring) = (self.state, self.state.ring());
+        let state = self.state;
+        let ring = self.state.ring();
         let is_current = ring.primary == id && ring.epoch == state.members[id].served_epoch;
         if state.acts_as_primary(id) && is_current && ring.handover_from.is_some() {
             self.commit(Step::FinishHandover(id), |_, ring| {
@@ -82,7 +87,8 @@ impl Steps<'_> {
 
 /// Returns false if the replica refuses the stream.
 fn receive_stream(model: &ShardModel, state: &mut State, from: MemberId, to: MemberId) -> bool {
-    let (primary, view) = (state.members[from], state.view(to).copied());
+    let primary = state.members[from];
+    let view = state.view(to).copied();
     let epoch = primary.served_epoch;
     let mark = match model.has(Mutation::AnswerBeforeSuccessorCommits) {
         true => primary.log.length(),

@@ -139,7 +139,8 @@ impl CacheLedger {
     /// Starts a request. Returns `None` for a refill without a token.
     pub(crate) fn begin(&mut self, range: u16, db: u8, action: Action) -> Option<CacheOp> {
         self.op_count += 1;
-        let (number, shared_tag) = (self.op_count, self.shared_tag_of(db));
+        let number = self.op_count;
+        let shared_tag = self.shared_tag_of(db);
         let name = match self.names.remove(&range) {
             Some(name) => name,
             None => KeyName::in_range(range, number)?,

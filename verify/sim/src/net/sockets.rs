@@ -53,7 +53,8 @@ impl SimListener {
         let Some(socket) = socket else { return Poll::Ready(Err(io::ErrorKind::NotConnected.into())) };
         match socket.backlog.pop_front() {
             Some(id) => {
-                let (net, process) = (self.net.clone(), self.process);
+                let net = self.net.clone();
+                let process = self.process;
                 Poll::Ready(Ok(SimStream { net, process, id, side: Side::Callee }))
             }
             None => {

@@ -15,7 +15,8 @@ const SHORTENED_LEASE_MS: u64 = 4_000;
 impl Scenario {
     /// Sometimes adds a fault that hits many members at once.
     pub(crate) fn add_outage(&mut self, random: &mut StdRng) {
-        let (at_ms, is_storm) = (random.gen_range(0..self.duration_ms), self.profile == FaultProfile::Storm);
+        let at_ms = random.gen_range(0..self.duration_ms);
+        let is_storm = self.profile == FaultProfile::Storm;
         match random.gen_range(0..20) {
             0..3 if self.profile != FaultProfile::Planned => {
                 let for_ms = random.gen_range(300..2_000);
@@ -39,7 +40,8 @@ impl Scenario {
     /// Delays the later faults, so that a new one can last `for_ms` without overlapping another. Returns its start,
     /// which is `from_ms` or the end of the recovery that is under way then.
     fn make_gap(&mut self, from_ms: u64, for_ms: u64) -> u64 {
-        let (mut start_ms, gap_ms) = (from_ms, for_ms + RECOVERY_MS);
+        let mut start_ms = from_ms;
+        let gap_ms = for_ms + RECOVERY_MS;
         for (at_ms, fault) in &mut self.faults {
             if *at_ms < start_ms {
                 start_ms = start_ms.max(*at_ms + fault.duration_ms() + RECOVERY_MS);

@@ -29,8 +29,10 @@ impl Scenario {
         }
         self.duration_ms += WARM_UP_MS;
         for _ in 0..random.gen_range(0..3) {
-            let (target, at_ms) = (random_target(random, self.shards), random.gen_range(WARM_UP_MS..self.duration_ms));
-            let (after_calls, calls) = (random.gen_range(0..30), random.gen_range(0..20));
+            let target = random_target(random, self.shards);
+            let at_ms = random.gen_range(WARM_UP_MS..self.duration_ms);
+            let after_calls = random.gen_range(0..30);
+            let calls = random.gen_range(0..20);
             self.faults.push((at_ms, Fault::DiskFails { target, after_calls, calls, is_full: random.gen_bool(0.5) }));
         }
         let mut at_ms = random.gen_range(WARM_UP_MS..self.duration_ms);

@@ -50,8 +50,10 @@ impl ScriptedScenario {
         let power_off = |target| Fault::PowerOff { target, back_after_ms: 40, loses_disk: false };
         match self {
             Self::SlotsMoveInStorm => {
-                let (primary, replica) = (Target::Primary { shard }, Target::Replica { shard });
-                let (for_ms, back_after_ms) = (random.gen_range(300..1_000), random.gen_range(1..60));
+                let primary = Target::Primary { shard };
+                let replica = Target::Replica { shard };
+                let for_ms = random.gen_range(300..1_000);
+                let back_after_ms = random.gen_range(1..60);
                 let then = match random.gen_range(0..6) {
                     0 | 1 => Fault::Handover { from: primary },
                     2 => Fault::Kill { target: primary, back_after_ms, loses_disk: false },
@@ -66,7 +68,8 @@ impl ScriptedScenario {
             // One member receives the new ring only after the slots have migrated, or have migrated there and back.
             Self::RingsComeLate => {
                 let mut faults = prelude(600);
-                let (ms, for_ms) = (random.gen_range(40..150), 500);
+                let ms = random.gen_range(40..150);
+                let for_ms = 500;
                 let late = |from, to| Fault::Delay { from, to, ms, for_ms };
                 if random.gen_bool(0.5) {
                     faults.extend([(0, late(Target::RingLeader, replica_of_source)), (0, start)]);

@@ -58,7 +58,8 @@ impl Playground {
         }
         let started = Instant::now();
         loop {
-            let (ring, processes) = (self.ring()?, self.processes());
+            let ring = self.ring()?;
+            let processes = self.processes();
             let mut copies = Vec::new();
             for member in ring.shards.get(&shard).context("no such shard")?.in_sync.keys() {
                 let process = processes.iter().find(|process| process.member == *member);

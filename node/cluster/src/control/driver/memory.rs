@@ -40,7 +40,8 @@ impl<E: Env> Driver<E> {
     /// The measures that the memory pressure of this member and its replicas requires. An out-of-sync replica can cause
     /// evictions, but cannot delay or reject writes, because the data may never fit on it.
     pub fn memory_demand(&self) -> Demand {
-        let (own, ring) = (*self.memory.demand.lock(), self.view.ring());
+        let own = *self.memory.demand.lock();
+        let ring = self.view.ring();
         let shard = ring.as_ref().and_then(|ring| ring.shard_of_member(self.holder.member));
         let evicts = self.engine.limits.eviction().is_all_keys();
         self.streams.lock().iter().fold(own, |all, ((replica, _), stream)| {

@@ -41,8 +41,11 @@ impl<E: Env> Driver<E> {
     pub(crate) fn pace_writers(&self, period: Duration) {
         let Some(ring) = self.view.ring() else { return };
         let shard = ring.members.get(&self.holder.member).and_then(|member| ring.shards.get(&member.shard?));
-        let (log, now) = (self.engine.log(), self.env.now());
-        let (mut writers, mut work, end) = (self.writers.lock(), self.work.lock(), log.end().seq);
+        let log = self.engine.log();
+        let now = self.env.now();
+        let mut writers = self.writers.lock();
+        let mut work = self.work.lock();
+        let end = log.end().seq;
         writers.record(log.appended_bytes(), now);
         work.record(end, self.engine.work.bytes(), now);
         // On a replica, use the committed sequence number that the primary sent: the primary holds at least those
@@ -52,7 +55,8 @@ impl<E: Env> Driver<E> {
         let mut wait = period * u32::from(self.memory_demand().writers_wait_percent) / 100;
         let mut consider = |stream: &mut ReplicaStream, stage: &dyn Fn(bool) -> Stage| {
             let Some(StreamPosition { seq, is_scanning }) = stream.progress.reached(now) else { return };
-            let (stage, work_lag) = (stage(is_scanning), work.lag_after(seq));
+            let stage = stage(is_scanning);
+            let work_lag = work.lag_after(seq);
             wait = wait.max(stream.pace.wait(stage, log.lag_after(seq), &writers, now, period));
             let for_work = stream.work_pace.wait(stage, work_lag, &work.writers, now, period);
             if work_lag.lacks_bytes > 0 {

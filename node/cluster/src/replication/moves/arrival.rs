@@ -56,7 +56,8 @@ mod tests {
 
     #[test]
     fn the_end_of_the_scan_waits_for_the_copies_and_later_pieces_do_not() {
-        let (mut arrival, now) = (Arrival::Scanning, Mono::ZERO);
+        let mut arrival = Arrival::Scanning;
+        let now = Mono::ZERO;
         assert_eq!(arrival.report(3, now, |_| false), 3);
         arrival.record_scan_end(Seq(50), 3, now);
         arrival.record_scan_end(Seq(60), 5, now);

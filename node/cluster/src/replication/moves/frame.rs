@@ -64,9 +64,12 @@ mod tests {
     /// regenerates the file, which is allowed only for an unreleased format.
     #[tokio::test]
     async fn the_frames_of_level_4_are_these_bytes() {
-        let (epoch, seq, version) = (ShardEpoch(2), Seq(300), Version(7));
+        let epoch = ShardEpoch(2);
+        let seq = Seq(300);
+        let version = Version(7);
         let position = Position { epoch, seq };
-        let (from, slots) = (Holder { member: MemberId(4), boot: BootId(5) }, SlotRange::new(100, 8_191).unwrap());
+        let from = Holder { member: MemberId(4), boot: BootId(5) };
+        let slots = SlotRange::new(100, 8_191).unwrap();
         let now = Taken { position, whole: 600 };
         let ask = |has| TargetFrame::Ask {
             stream: StreamId(9),

@@ -48,7 +48,10 @@ mod tests {
     /// Simulates one second in 1 ms steps, with speeds in bytes per ms. Returns when the lag first became small enough,
     /// and the longest pause.
     fn run(mut lag: usize, writers: usize, target: usize) -> (Option<usize>, usize) {
-        let (mut pauses, mut paused_until, mut check_at, mut longest) = (Pauses::default(), 0, 0, 0);
+        let mut pauses = Pauses::default();
+        let mut paused_until = 0;
+        let mut check_at = 0;
+        let mut longest = 0;
         for ms in 0..1_000 {
             // The target reports after each data frame, so the source shard hands the slots over at once.
             if lag <= LAG_MAX {

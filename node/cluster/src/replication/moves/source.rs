@@ -76,7 +76,9 @@ pub async fn serve_slots<E: Env>(driver: Arc<Driver<E>>, bandwidth: Bandwidth, s
     driver.register_move((from, id), slots, sender);
     driver.report_log_end();
     let log = driver.engine().log();
-    let (kept_after, log_end, at) = (log.kept_after(), log.end(), has.map(|has| has.position));
+    let kept_after = log.kept_after();
+    let log_end = log.end();
+    let at = has.map(|has| has.position);
     driver.handle(Input::MoveAsked { stream: id, from, to, slots, begun, epoch, at, kept_after, log_end: log_end.seq });
     let sent = SendState::default();
     let mut source = Source {
@@ -175,7 +177,8 @@ async fn read_reports<E: Env>(
     progress: &Progress,
     sent: &SendState,
 ) -> StreamError {
-    let (mut was_close, mut last) = (false, None);
+    let mut was_close = false;
+    let mut last = None;
     let mut set_close = |is_close| {
         if std::mem::replace(&mut was_close, is_close) != is_close {
             driver.report_log_end();
@@ -214,7 +217,8 @@ async fn read_reports<E: Env>(
 
 /// Pauses client writes to the slots while the target lags too much to catch up by itself.
 async fn pause_writers<E: Env>(driver: &Driver<E>, slots: SlotRange, sent: &SendState) -> Infallible {
-    let (env, mut pauses) = (driver.env(), Pauses::default());
+    let env = driver.env();
+    let mut pauses = Pauses::default();
     loop {
         let is_responsive = sent.is_responsive.load(Ordering::Relaxed);
         let lag_bytes = sent.excessive_lag(driver.engine().log()).filter(|_| is_responsive);

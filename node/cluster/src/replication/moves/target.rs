@@ -224,8 +224,10 @@ impl<E: Env> Session<E> {
         initial: Taken,
         outbox: &mpsc::UnboundedSender<TargetFrame>,
     ) -> Result<Infallible, StreamError> {
-        let (ImportRequest { stream, slots, .. }, env) = (self.importing, self.driver.env());
-        let (mut reached, mut written) = (initial.position.seq, 0);
+        let ImportRequest { stream, slots, .. } = self.importing;
+        let env = self.driver.env();
+        let mut reached = initial.position.seq;
+        let mut written = 0;
         let mut arrival = if is_scan_done(slots, initial.whole) { Arrival::Reported } else { Arrival::Scanning };
         loop {
             let first = arrived.recv().await.ok_or(StreamError::Stopped)?;

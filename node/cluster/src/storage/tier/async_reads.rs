@@ -45,7 +45,8 @@ impl AsyncReads {
     /// # Errors
     /// The system does not support asynchronous reads.
     pub(super) fn new(files: Arc<RealFiles>, reader: SegmentReader, fallback: Arc<Reads>) -> io::Result<Self> {
-        let (queue, (has_work, is_unsupported, in_time, late)) = (Mutex::new(Some(Vec::new())), Default::default());
+        let queue = Mutex::new(Some(Vec::new()));
+        let (has_work, is_unsupported, in_time, late) = Default::default();
         Ok(Self { aio: Aio::new()?, files, reader, fallback, queue, has_work, is_unsupported, in_time, late })
     }
 

@@ -116,7 +116,9 @@ impl Queues {
         let mut run: Vec<Fetch> = Vec::new();
         while let Some(next) = self.for_scans.pop_front_if(|next| {
             let (Some(first), Some(last)) = (run.first(), run.last()) else { return true };
-            let (first, last, next) = (&first.locator, &last.locator, &next.locator);
+            let first = &first.locator;
+            let last = &last.locator;
+            let next = &next.locator;
             next.segment.serial() == first.segment.serial()
                 && next.offset.checked_sub(last.offset + last.len).is_some_and(|gap| gap <= GAP_BYTES_MAX)
                 && next.offset + next.len - first.offset <= RUN_BYTES_MAX

@@ -14,7 +14,8 @@ const HOLD_MS: u64 = 30_000;
 /// A plain `get`, which changes nothing and returns no CAS value.
 pub(super) fn plain_get(txn: &mut Txn<'_>, key: &Key<'_>, reply: &mut ReplyBuf) -> CommandResult {
     let returned = txn.entry(key).filter(|entry| entry.value().kind() == Kind::String).map(|entry| {
-        let (mut flags, mut len) = ([0; 20], [0; 20]);
+        let mut flags = [0; 20];
+        let mut len = [0; 20];
         let flags = write_int(entry.marks().flags.into(), &mut flags);
         entry.value().with_string(|value| {
             let len = write_int(i64::try_from(value.len()).unwrap_or(i64::MAX), &mut len);
@@ -167,7 +168,8 @@ pub(super) fn debug(
         reply.null();
         return Ok(());
     };
-    let (cas, kind) = (item.cas(txn, key), txn.eviction(key).usage_kind());
+    let cas = item.cas(txn, key);
+    let kind = txn.eviction(key).usage_kind();
     match txn.peek(key) {
         Some(entry) => reply.bulk(&debug_line(operation.key, entry, cas, kind, txn.now)),
         None => reply.null(),
@@ -178,7 +180,8 @@ pub(super) fn debug(
 /// Like `me`, but leaves no trace: the lookup is no hit, and an item without a stored CAS value gets no refill token.
 /// The line ends with the value's length, unless the value is on disk.
 pub(super) fn list(txn: &mut Txn<'_>, key: &Key<'_>, reply: &mut ReplyBuf) -> CommandResult {
-    let (now, kind) = (txn.now, txn.eviction(key).usage_kind());
+    let now = txn.now;
+    let kind = txn.eviction(key).usage_kind();
     txn.visit_lane(lane_of(key.slot), |lane| {
         let Some(entry) = lane.live(key, now).filter(|entry| entry.value().kind() == Kind::String) else {
             return reply.null();

@@ -177,7 +177,8 @@ pub(super) fn incr_or_decr(
     operation: &Operation<'_>,
     reply: &mut ReplyBuf,
 ) -> CommandResult {
-    let (now, cas) = (txn.now, next_cas(txn, key, operation));
+    let now = txn.now;
+    let cas = next_cas(txn, key, operation);
     let mut digits = Vec::with_capacity(20);
     let old = Item::find(txn, key)?;
     let (hits, misses) = match operation.mode {
@@ -269,7 +270,8 @@ pub(super) fn delete(
         return WriteFailure::Exists.reply(operation, reply);
     }
     let expires_at = operation.exptime.map_or(old.expires_at, |exptime| instant_of(exptime, txn.now));
-    let (bits, cas) = (if operation.has(b'I') { STALE } else { 0 }, next_cas(txn, key, operation));
+    let bits = if operation.has(b'I') { STALE } else { 0 };
+    let cas = next_cas(txn, key, operation);
     if operation.has(b'x') {
         put(txn, key, b"", expires_at, Marks { flags: operation.client_flags, bits, cas });
     } else if operation.has(b'I') && !old.has_tags {

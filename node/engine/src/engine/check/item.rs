@@ -43,7 +43,8 @@ impl<'a> Item<'a> {
         if *rest.first()? > KEY_HEADER {
             return Part::take(rest).map(Self::Part);
         }
-        let (tag, number) = (take_u8(rest)?, take_number::<u16>(rest)?);
+        let tag = take_u8(rest)?;
+        let number = take_number::<u16>(rest)?;
         Some(match tag {
             KEY_COUNT => Self::KeyCount(Slot::new(number)?),
             WHOLE_KEY => Self::WholeKey(number.try_into().ok()?, take_bytes(rest)?),

@@ -97,7 +97,8 @@ impl Compressor {
 
     /// Trains a dictionary if that is due, and adds it if it is good. Returns whether it was due.
     fn review(&mut self, engine: &Engine, owner: Owner, now: UnixMs, permit: Permit<'_>) -> bool {
-        let (state, is_eager) = (self.owners.entry(owner).or_default(), engine.compression.is_eager());
+        let state = self.owners.entry(owner).or_default();
+        let is_eager = engine.compression.is_eager();
         let data_bytes = owner.0.map_or_else(|| engine.lanes.used_bytes(), |bucket| engine.bucket_use(bucket).bytes);
         state.data_bytes = state.data_bytes.min(data_bytes);
         let dictionaries = engine.compression.dictionaries();
@@ -201,7 +202,8 @@ impl Compressor {
 
 /// Whether a new dictionary is worth using, and clearly better than its rival.
 fn is_better(sample: &Sample, new: &Dictionary, rival: Option<&Dictionary>) -> bool {
-    let (stored, before) = (sample.stored_bytes(Some(new)), sample.stored_bytes(rival));
+    let stored = sample.stored_bytes(Some(new));
+    let before = sample.stored_bytes(rival);
     stored <= before - before / if rival.is_some() { GAIN_DIVISOR } else { SAVING_DIVISOR }
 }
 

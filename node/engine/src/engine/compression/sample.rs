@@ -51,7 +51,9 @@ impl Sample {
         let dictionary_bytes_max = limit / LIMIT_DIVISOR / CURRENT_MEMORY_FACTOR;
         let mut sample =
             Self { owner, strings: Vec::new(), sampled_keys: 0, keys: 0, plain_bytes: 0, dictionary_bytes_max };
-        let (mut sampler, mut seen, mut bytes) = (Sampler::default(), BTreeSet::new(), 0);
+        let mut sampler = Sampler::default();
+        let mut seen = BTreeSet::new();
+        let mut bytes = 0;
         // The first round only tells the sampler the size of each lane.
         for round in 0..=ROUNDS_MAX {
             for number in 0..LANE_COUNT {
@@ -92,7 +94,8 @@ impl Sample {
     /// Trains a dictionary on every second string. `None` if there are too few.
     pub(super) fn train(&self, is_eager: bool, now: UnixMs) -> Option<Dictionary> {
         let strings = || self.strings.iter().step_by(2).map(|(start, _)| start.as_slice());
-        let (input, sizes) = (Vec::from_iter(strings()).concat(), Vec::from_iter(strings().map(<[u8]>::len)));
+        let input = Vec::from_iter(strings()).concat();
+        let sizes = Vec::from_iter(strings().map(<[u8]>::len));
         let bytes_max = self.dictionary_bytes_max.min(input.len() / INPUT_FACTOR);
         let bytes_max = bytes_max.clamp(DICTIONARY_BYTES_MIN, DICTIONARY_BYTES_MAX);
         let content = if is_eager {
@@ -125,7 +128,8 @@ impl Engine {
     pub fn estimate_compression(&self, bucket: Option<u8>) -> CompressionEstimate {
         let sample = Sample::take(self, Owner(bucket));
         let dictionary = sample.train(false, self.now());
-        let (tested, stored) = (sample.stored_bytes(None), sample.stored_bytes(dictionary.as_ref()));
+        let tested = sample.stored_bytes(None);
+        let stored = sample.stored_bytes(dictionary.as_ref());
         let scaled = |bytes: usize, by: usize, per: usize| (bytes as u128 * by as u128 / per.max(1) as u128) as usize;
         let saved = scaled(tested - stored, sample.strings.iter().map(|(_, len)| len).sum(), tested);
         let for_all_keys = |bytes| scaled(bytes, sample.keys, sample.sampled_keys) as u64;

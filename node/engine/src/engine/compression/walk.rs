@@ -48,7 +48,9 @@ impl Walk {
         let slot = Slot::new(self.slot)?;
         let mut lane = engine.lanes.lock_unless_busy(lane_of(slot)).ok()?;
         let permit = WritePermit::request(permit)?;
-        let (mut rewritten, mut next, mut bytes) = (Vec::new(), None, 0);
+        let mut rewritten = Vec::new();
+        let mut next = None;
+        let mut bytes = 0;
         if lane.len() > 0 && engine.slots.of(slot) == SlotState::Served {
             for (count, (hash, entry)) in lane.in_hash_order(slot, self.hash).enumerate() {
                 if (bytes >= STEP_BYTES || count >= STEP_KEYS) && hash != self.hash {
@@ -92,7 +94,8 @@ fn is_due(engine: &Engine, lane: &Lane, entry: &Entry, rewrite: Rewrite) -> bool
 
 /// `None` if the string should stay as it is. While memory is full, no string grows.
 fn rewrite(engine: &Engine, lane: &Lane, entry: &Entry) -> Option<Rewritten> {
-    let (db, plain) = (entry.db(), entry.value().string().ok()?);
+    let db = entry.db();
+    let plain = entry.value().string().ok()?;
     let compressed = lane
         .dictionaries
         .current(Owner::of(db))

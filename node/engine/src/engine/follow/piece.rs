@@ -109,7 +109,8 @@ impl<'a> FollowPiece<'a> {
             [] => None,
             from => Some(SourcePosition::decode(from)?),
         };
-        let (to, mut steps) = (SourcePosition::decode(take_bytes(rest)?)?, Vec::new());
+        let to = SourcePosition::decode(take_bytes(rest)?)?;
+        let mut steps = Vec::new();
         while let Some(kind) = take_u8(rest) {
             steps.push(match kind {
                 EFFECTS => Step::Effects(take_bytes(rest)?),

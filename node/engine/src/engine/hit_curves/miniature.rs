@@ -67,7 +67,8 @@ impl Miniature {
 
     /// Returns whether the lookup hits here. `found` is the real result.
     pub(super) fn look_up(&mut self, key: &Key<'_>, found: Option<&Entry>, params: ReplayParams) -> bool {
-        let (ReplayParams { policy, now, .. }, random) = (params, self.hand >> u32::BITS);
+        let ReplayParams { policy, now, .. } = params;
+        let random = self.hand >> u32::BITS;
         if let Some(sampled) = self.live(key.hash, now) {
             sampled.usage = sampled.usage.touched(policy.usage_kind(), now, || random ^ now.0);
             sampled.awaits_refill = found.is_none();
@@ -82,9 +83,12 @@ impl Miniature {
 
     /// `entry` is the key's state after the write.
     pub(super) fn write(&mut self, key: &Key<'_>, entry: Option<&Entry>, params: ReplayParams) {
-        let (Key { db, hash, .. }, ReplayParams { policy, now, .. }) = (*key, params);
+        let Key { db, hash, .. } = *key;
+        let ReplayParams { policy, now, .. } = params;
         let Some(entry) = entry else { return self.remove(hash) };
-        let (kind, bytes, expires_at) = (policy.usage_kind(), params.bytes_of(entry), entry.expires_at());
+        let kind = policy.usage_kind();
+        let bytes = params.bytes_of(entry);
+        let expires_at = entry.expires_at();
         if let Some(sampled) = self.live(hash, now) {
             if std::mem::take(&mut sampled.awaits_refill) {
                 return;
@@ -123,7 +127,8 @@ impl Miniature {
     /// Evicts keys until the data fits. Returns whether it does.
     fn make_room(&mut self, ReplayParams { capacity_bytes, policy, now, .. }: ReplayParams) -> bool {
         while self.bytes > capacity_bytes {
-            let (mut count, mut victim) = (KEYS_PER_VICTIM, None);
+            let mut count = KEYS_PER_VICTIM;
+            let mut victim = None;
             let is_evictable = |key: &SampledKey| policy.is_all_keys() || key.expires_at.is_some();
             for from in [self.hand, 0] {
                 let next = self.keys.visit_from(from, &mut count, is_evictable, |_, key| {

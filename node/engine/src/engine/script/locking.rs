@@ -194,7 +194,8 @@ mod tests {
     fn a_script_and_a_command_that_wait_for_each_other_do_not_deadlock() {
         let engine = Engine::new(EngineConfig { cluster_mode: false, ..EngineConfig::default() });
         let ctx = || Ctx { now: UnixMs(1), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
-        let (incr, del) = (lookup(b"incr").unwrap(), lookup(b"del").unwrap());
+        let incr = lookup(b"incr").unwrap();
+        let del = lookup(b"del").unwrap();
         let [low, high] = [b"a", b"b"].map(|key| lane_of(Slot::of_key(key)));
         assert!(0 < low && low < high);
         let mut script = |txn: &mut ScriptTxn<'_, '_>, reply: &mut ReplyBuf| {

@@ -43,7 +43,8 @@ impl Entry {
     /// Returns a new entry with the same key and expiry, and the collection in a tier payload. `None` if the payload is
     /// invalid.
     pub(in crate::keyspace) fn with_collection(&self, seed: Seed, kind: Kind, payload: &[u8]) -> Option<Self> {
-        let (mut entry, mut fits) = (self.emptied(kind), true);
+        let mut entry = self.emptied(kind);
+        let mut fits = true;
         let load = |change: Change<'_>| fits &= entry.change_collection(seed, &change);
         with_kind!(kind, Type => Type::describe_tier_payload(payload, load))?;
         fits.then_some(entry)
@@ -167,7 +168,8 @@ impl<const N: usize> PackedMut<N> for Inline<'_, N> {
     }
 
     fn splice(&mut self, span: Span, element: Option<[Item<'_>; N]>) -> bool {
-        let (kind, len) = (kind_of(self.area()), self.view().len() - span.count + usize::from(element.is_some()));
+        let kind = kind_of(self.area());
+        let len = self.view().len() - span.count + usize::from(element.is_some());
         let len_max = if kind == Kind::SortedSet { INLINE_SORTED_LEN_MAX } else { INLINE_LEN_MAX };
         with_encoded(element, |encoded, size| {
             if len > len_max || self.area().len() - span.size + size > INLINE_BYTES_MAX {
@@ -178,11 +180,13 @@ impl<const N: usize> PackedMut<N> for Inline<'_, N> {
                 copy_parts(encoded, target.or_bug());
                 return true;
             }
-            let (bytes, header) = (self.view().bytes(), [header(kind, len)]);
+            let bytes = self.view().bytes();
+            let header = [header(kind, len)];
             let [before, after] = [0..span.offset, span.bytes().end..bytes.len()].map(|range| bytes.get(range));
             let parts = [&header, before.or_bug()].into_iter().chain(encoded.iter().copied()).chain(after);
             // The header, the elements before and after, and two parts for each of at most two items.
-            let (mut filled, mut count) = ([&[][..]; 7], 0);
+            let mut filled = [&[][..]; 7];
+            let mut count = 0;
             for (target, part) in filled.iter_mut().zip(parts.filter(|part| !part.is_empty())) {
                 (*target, count) = (part, count + 1);
             }

@@ -85,7 +85,8 @@ impl<T: Element> Segment<T> {
     }
 
     pub(super) fn find(&self, hash: u64, is_match: impl Fn(&T) -> bool) -> Option<usize> {
-        let (items, tag) = (self.items.as_slice(), tag_of(hash, self.base()));
+        let items = self.items.as_slice();
+        let tag = tag_of(hash, self.base());
         let mut at = self.guess(hash);
         while let Some(before) = at.checked_sub(1)
             && items.get(before).is_some_and(|item| item.tag() >= tag)

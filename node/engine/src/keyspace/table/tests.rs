@@ -78,7 +78,8 @@ proptest! {
         for number in 400..500u16 {
             table.insert(SEED, hash_of(number), Tagged(number, 0));
         }
-        let (mut visited, mut cursor) = (Vec::new(), Some(0));
+        let mut visited = Vec::new();
+        let mut cursor = Some(0);
         for (number, add, count) in steps {
             let hash = hash_of(number);
             match (add, table.get(hash, |n| n.0 == number).is_some()) {
@@ -105,7 +106,8 @@ fn visit_from_yields_each_item_once_with_a_hash_that_finds_it() {
     let mut table = HashTable::default();
     (0..20_000).for_each(|number| table.insert(SEED, hash_of(number), Tagged(number, 0)));
     for step in [1, 7, 100] {
-        let (mut visited, mut next) = (Vec::new(), Some(0));
+        let mut visited = Vec::new();
+        let mut next = Some(0);
         while let Some(from) = next {
             next = table.visit_from(from, &mut { step }, |n| n.0 % 5 > 0, |hash, n| visited.push((n.0, hash)));
         }
@@ -117,7 +119,8 @@ fn visit_from_yields_each_item_once_with_a_hash_that_finds_it() {
 
 #[test]
 fn sampling_is_uniform() {
-    let (mut table, mut rng) = (HashTable::default(), super::Rng::new(5));
+    let mut table = HashTable::default();
+    let mut rng = super::Rng::new(5);
     for number in 0..300u16 {
         table.insert(SEED, hash_of(number), Tagged(number, 0));
     }
@@ -125,7 +128,8 @@ fn sampling_is_uniform() {
     for _ in 0..300_000 {
         times[usize::from(table.sample(&mut rng).unwrap().0)] += 1;
     }
-    let (fewest, most) = (times.iter().min().unwrap(), times.iter().max().unwrap());
+    let fewest = times.iter().min().unwrap();
+    let most = times.iter().max().unwrap();
     assert!(*fewest > 850 && *most < 1160, "{fewest} to {most}, expected about 1000");
 }
 
@@ -162,7 +166,8 @@ fn a_table_that_has_shrunk_costs_what_its_remaining_items_do() {
             for member in members.drain(len..) {
                 assert!(table.remove(SEED, hash_of(&member), |other| other.bytes() == member.bytes()).is_some());
             }
-            let (allocated, counted) = (allocated_bytes(&table), len * POINTER_BYTES + table.excess_bytes());
+            let allocated = allocated_bytes(&table);
+            let counted = len * POINTER_BYTES + table.excess_bytes();
             table.check(SEED).unwrap();
             let draws = draws_per_sample(&table);
             // Crowded items leave one empty segment for each bit of the directory.

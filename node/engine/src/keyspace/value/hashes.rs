@@ -169,7 +169,8 @@ impl Hash {
 
     /// Sets a field of a packed hash. Returns false if the hash can no longer stay in that representation.
     pub(in crate::keyspace) fn set_packed(packed: &mut impl PackedMut<2>, field: &[u8], value: &[u8]) -> bool {
-        let (view, field) = (packed.view(), Item::of(field));
+        let view = packed.view();
+        let field = Item::of(field);
         let span = view.find(field).map_or_else(|| view.end(), |(span, _)| span);
         packed.splice(span, Some([field, Item::of(value)]))
     }

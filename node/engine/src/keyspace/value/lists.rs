@@ -71,7 +71,8 @@ impl<'a> ListRef<'a> {
 
     /// Like [`ListRef::range`], in reverse order.
     pub(crate) fn range_rev(self, start: usize, end: usize) -> impl Iterator<Item = Item<'a>> {
-        let (mut missing, last) = (end.min(self.len()).saturating_sub(start), end.min(self.len()).saturating_sub(1));
+        let mut missing = end.min(self.len()).saturating_sub(start);
+        let last = end.min(self.len()).saturating_sub(1);
         let (last, only, several) = match self {
             Self::Packed(block) => (last, Some(block), None),
             Self::Long(groups) => {
@@ -109,7 +110,8 @@ impl List {
 
     /// Inserts an element before the one at `index`, or at the end. Returns false if `index` is beyond the end.
     pub(crate) fn insert(&mut self, index: usize, value: &[u8]) -> bool {
-        let (value, in_range) = (Item::of(value), index <= self.view().len());
+        let value = Item::of(value);
+        let in_range = index <= self.view().len();
         if in_range {
             match self.with_room_for(value) {
                 Self::Short(block) => block.splice(index..index, Some(value)),
@@ -121,7 +123,8 @@ impl List {
 
     /// Returns whether there is an element at `index`.
     pub(crate) fn replace(&mut self, index: usize, value: &[u8]) -> bool {
-        let (value, in_range) = (Item::of(value), index < self.view().len());
+        let value = Item::of(value);
+        let in_range = index < self.view().len();
         if in_range {
             match self.with_room_for(value) {
                 Self::Short(block) => block.splice(index..index + 1, Some(value)),
@@ -349,7 +352,8 @@ mod tests {
                         }
                     }
                     Step::Range(a, b) => {
-                        let (a, b) = (a.index(model.len() + 1), b.index(model.len() + 1));
+                        let a = a.index(model.len() + 1);
+                        let b = b.index(model.len() + 1);
                         let expected = model.get(a..b).unwrap_or_default();
                         prop_assert!(list.view().range(a, b).eq(items(expected)));
                         prop_assert!(list.view().range_rev(a, b).eq(items(expected).rev()));

@@ -60,7 +60,8 @@ impl Entry {
     /// Hashes the attributes of the whole entry, such as its type and expiry, which the digests of its parts do not
     /// cover.
     pub(crate) fn header_digest(&self) -> u64 {
-        let (value, extension) = (self.value(), self.extension());
+        let value = self.value();
+        let extension = self.extension();
         let digest = PartDigest::default()
             .with(value.kind().name().as_bytes())
             .with_numbers(self.expires_at().map(|at| at.0))

@@ -145,7 +145,8 @@ impl Set {
 
     /// Adds a member to a packed set. Returns false if the set can no longer stay in that representation.
     pub(in crate::keyspace) fn add_packed(packed: &mut impl PackedMut<1>, member: &[u8]) -> bool {
-        let (view, member) = (packed.view(), Item::of(member));
+        let view = packed.view();
+        let member = Item::of(member);
         if view.find(member).is_some() {
             return true;
         }

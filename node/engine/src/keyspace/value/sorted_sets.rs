@@ -218,7 +218,9 @@ impl SortedSet {
     /// Adds or moves a member of a packed set. Returns false if the set can no longer stay in that representation. The
     /// member may then be missing.
     pub(in crate::keyspace) fn set_packed(packed: &mut impl PackedMut<2>, member: &[u8], score: f64) -> bool {
-        let (view, name, mut buffer) = (packed.view(), Item::of(member), [0; 8]);
+        let view = packed.view();
+        let name = Item::of(member);
+        let mut buffer = [0; 8];
         let element = Some([name, packed_score::encode(score, &mut buffer)]);
         let at = view.partition_point(|items| order(decode_packed(items), (score, member)).is_lt());
         match view.find(name).map(|(span, _)| span) {
@@ -242,7 +244,8 @@ impl SortedSet {
         }
         let Self::Indexed { by_member, by_score, heap_bytes } = self else { return };
         // Normalize -0 to 0.
-        let (hash, mut scored) = (seed.hash(member), ScoredMember::new(member, score + 0.0));
+        let hash = seed.hash(member);
+        let mut scored = ScoredMember::new(member, score + 0.0);
         match by_member.get_mut(hash, |other| other.member() == member) {
             Some(old) => {
                 by_score.remove(old.rank_in(by_score));
@@ -280,7 +283,8 @@ impl SortedSet {
             Self::Indexed { by_score, .. } if ranks.start > ranks.end || ranks.end > by_score.len() => return false,
             Self::Indexed { by_member, by_score, heap_bytes } => (by_member, by_score, heap_bytes),
         };
-        let (mut batch, mut missing) = (Vec::new(), ranks.len());
+        let mut batch = Vec::new();
+        let mut missing = ranks.len();
         while missing > 0 {
             // The members of a leaf are removed together, so that their cache misses overlap.
             missing -= by_score.remove_some(ranks.start, missing, |members| {

@@ -283,7 +283,8 @@ impl<'a> DataType<'a> for &'a Stream {
     }
 
     fn digest(self) -> u64 {
-        let (mut sum, mut text) = (0u64, Vec::new());
+        let mut sum = 0u64;
+        let mut text = Vec::new();
         self.describe_all_from(&StreamPosition::START, |change| {
             sum = sum.wrapping_add(if let StreamChange::Add { id, fields } = change {
                 digest_of(6, &[&id.ms.to_le_bytes(), &id.seq.to_le_bytes(), fields])
@@ -312,7 +313,9 @@ impl<'a> DataType<'a> for &'a Stream {
     }
 
     fn digest_header(self, digest: PartDigest) -> PartDigest {
-        let (last, deleted, groups) = (self.last_id, self.deleted_max, self.groups.len() as u64);
+        let last = self.last_id;
+        let deleted = self.deleted_max;
+        let groups = self.groups.len() as u64;
         digest.with_numbers([last.ms, last.seq, deleted.ms, deleted.seq, self.added, groups, self.len() as u64])
     }
 }
@@ -324,7 +327,8 @@ mod tests {
 
     #[test]
     fn sizes_and_owners_stay_consistent_through_changes_and_clones() {
-        let (mut rng, mut stream) = (Rng::new(1), Stream::default());
+        let mut rng = Rng::new(1);
+        let mut stream = Stream::default();
         for step in 0..20_000 {
             let id = EntryId { ms: rng.below(500) as u64, seq: 0 };
             let [group, consumer] = [(); 2].map(|()| [&b"a"[..], b"other", b""][rng.below(3)]);
@@ -358,7 +362,9 @@ mod tests {
 
     #[test]
     fn a_pending_entry_takes_few_bytes() {
-        let (mut stream, group, consumer) = (Stream::default(), &b"g"[..], &b"c"[..]);
+        let mut stream = Stream::default();
+        let group = &b"g"[..];
+        let consumer = &b"c"[..];
         stream.apply(&StreamChange::Group { group, last_id: EntryId::MIN, read: None }).unwrap();
         stream.apply(&StreamChange::Consumer { group, consumer, seen_ms: 0, active_ms: None }).unwrap();
         for id in (0..10_000).map(|ms| EntryId { ms, seq: 0 }) {

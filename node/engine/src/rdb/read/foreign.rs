@@ -48,7 +48,8 @@ fn type_name(id: u64) -> String {
 
 /// Each element has an index and a tag: string, integer, float or short string.
 fn skip_array(input: &mut Input<'_>) -> Option<()> {
-    let (count, has_cursor) = (input.length()?, input.length()? != 0);
+    let count = input.length()?;
+    let has_cursor = input.length()? != 0;
     input.skip_lengths(has_cursor.into())?;
     (0..count).try_for_each(|_| match (input.length()?, input.length()?) {
         (_, 0 | 3) => input.skip_string(),

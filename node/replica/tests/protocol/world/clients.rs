@@ -22,7 +22,8 @@ impl World {
 
     pub fn write_to(&mut self, index: usize, region: Region) -> Option<u16> {
         let now = self.clock(index);
-        let (id, before) = (number_of(region, self.writes[region]), self.ledger.observed);
+        let id = number_of(region, self.writes[region]);
+        let before = self.ledger.observed;
         if usize::from(id) >= WRITES_MAX || !self.can_run(index) {
             return None;
         }
@@ -75,7 +76,8 @@ impl World {
         }
         let mut served = Writes::NONE;
         regions.iter().for_each(|region| served.add(&Writes::of(*region)));
-        let (seen, before) = (node.data.set.intersection(&served), self.ledger.observed.intersection(&served));
+        let seen = node.data.set.intersection(&served);
+        let before = self.ledger.observed.intersection(&served);
         if ticket.kind == TicketKind::ReplicaRead
             && let Some(region) = regions.iter().find(|region| !node.data.is_whole[**region])
         {
@@ -186,7 +188,8 @@ impl World {
                 node.alive && node.shard == Some(owner) && state.phase == Phase::Primary && state.epoch == epoch
             });
             let Some(index) = newest else { continue };
-            let (observed, data) = (self.ledger.observed.intersection(&Writes::of(region)), &self.nodes[index].data);
+            let observed = self.ledger.observed.intersection(&Writes::of(region));
+            let data = &self.nodes[index].data;
             if let Some(missing) = observed.missing_in(&data.set) {
                 return self.fail(format!("lost write {missing}: {index} serves without it"));
             }
@@ -212,7 +215,8 @@ impl World {
                 let node = &self.nodes[member.0 as usize];
                 node.alive && node.boot == **boot && observed.missing_in(&node.data.set).is_none()
             });
-            let (held, wanted) = (held.count(), usize::from(self.ring().settings.copies));
+            let held = held.count();
+            let wanted = usize::from(self.ring().settings.copies);
             if held < wanted {
                 let what = format!("planned work left {held} in-sync copies, {wanted} are wanted");
                 return self.fail(what);

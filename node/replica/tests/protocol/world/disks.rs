@@ -84,7 +84,8 @@ impl World {
     }
 
     pub(super) fn loaded(&mut self, index: usize) {
-        let (now, has_log) = (self.now, self.rng.per_mille(700));
+        let now = self.now;
+        let has_log = self.rng.per_mille(700);
         let node = &mut self.nodes[index];
         let volume = node.volume.as_mut().unwrap();
         let boots = volume.boots.clone();
@@ -98,7 +99,8 @@ impl World {
         (volume.lineage, volume.has_reported, volume.is_released) = (0, false, false);
         (node.log, node.data) = (volume.log.clone(), Data::of(&volume.log));
         node.kept_after = if has_log { 0 } else { node.log.len() as u64 };
-        let (held, written_ms) = (held_of(&node.log), volume.captured_at / MS);
+        let held = held_of(&node.log);
+        let written_ms = volume.captured_at / MS;
         self.input(index, Input::Loaded { held, boots, written_ms });
         self.announce(index);
     }
@@ -108,7 +110,8 @@ impl World {
         let me = self.holder(index);
         let names_earlier = |shard: &Shard| shard.in_sync.contains_key(&me.member) && !shard.has_in_sync(me);
         let is_earlier_named = self.ring().shards.values().any(names_earlier);
-        let (now, node) = (self.now, &mut self.nodes[index]);
+        let now = self.now;
+        let node = &mut self.nodes[index];
         let (Some(volume), Some(duty)) = (&mut node.volume, node.replica.disk_duty()) else { return };
         if node.replica.is_loading() || volume.writing.is_some() || !duty.may_change {
             return;
@@ -204,7 +207,8 @@ impl World {
     /// Checks a commit that recovers a shard from a disk or starts it empty, and removes the writes that it may lose
     /// from the ledger.
     pub(super) fn check_recovery(&mut self, id: ShardId, next: &Ring) {
-        let (before, shard) = (self.ring().clone(), &next.shards[&id]);
+        let before = self.ring().clone();
+        let shard = &next.shards[&id];
         let recovery = shard.disks.recovery.filter(|recovery| recovery.epoch == shard.epoch);
         let kept = match recovery {
             Some(DiskRecovery { member, position, .. }) => {

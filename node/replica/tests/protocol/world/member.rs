@@ -114,7 +114,8 @@ impl World {
             Packet::Probe => {
                 let node = &self.nodes[to];
                 let shard_epoch = node.replica.gate_state().epoch;
-                let (position, stale) = (node.replica.position(), node.replica.stale_position());
+                let position = node.replica.position();
+                let stale = node.replica.stale_position();
                 let result = Probe::Alive { boot: node.boot, shard_epoch, position, stale };
                 self.send(to, from, Packet::Probed { member: MemberId(to as u32), result });
             }
@@ -151,7 +152,8 @@ impl World {
             }
             Packet::MoveAsk { stream, boot, to: shard, slots, begun, epoch, at } => {
                 let node = &self.nodes[to];
-                let (log_end, kept_after) = (Seq(node.log.len() as u64), Seq(node.kept_after));
+                let log_end = Seq(node.log.len() as u64);
+                let kept_after = Seq(node.kept_after);
                 let from = Holder { member, boot };
                 let asked = Input::MoveAsked { stream, from, to: shard, slots, begun, epoch, at, kept_after, log_end };
                 self.input(to, asked);
@@ -176,7 +178,8 @@ impl World {
     }
 
     pub(super) fn announce(&mut self, index: usize) {
-        let (boot, known) = (self.nodes[index].boot, self.nodes[index].known);
+        let boot = self.nodes[index].boot;
+        let known = self.nodes[index].known;
         let id = MemberId(index as u32);
         let Some(member) = self.rings[known].members.get(&id).filter(|m| m.is_active()) else { return };
         let disk = self.nodes[index].replica.disk_claim();
@@ -358,7 +361,8 @@ impl World {
     }
 
     pub(super) fn heartbeats(&mut self, index: usize) {
-        let (end, committed) = (Seq(self.nodes[index].log.len() as u64), self.nodes[index].gate.committed());
+        let end = Seq(self.nodes[index].log.len() as u64);
+        let committed = self.nodes[index].gate.committed();
         for out in self.nodes[index].out.values().cloned().collect::<Vec<_>>() {
             self.frame_to(index, out.to, out.stream, Frame::Heartbeat { epoch: out.epoch, end, committed });
         }
@@ -378,7 +382,9 @@ impl World {
             loop {
                 let node = &mut self.nodes[index];
                 let Some(out) = node.out.get_mut(&member) else { break };
-                let (to, stream, epoch) = (out.to, out.stream, out.epoch);
+                let to = out.to;
+                let stream = out.stream;
+                let epoch = out.epoch;
                 let what = if out.needs_scan {
                     out.needs_scan = false;
                     out.next = node.log.len() as u64 + 1;
@@ -411,7 +417,8 @@ impl World {
         for output in outputs {
             match output {
                 LeadOutput::ConfirmQuorum { round } => {
-                    let (delay, leadership) = (self.delay(), self.nodes[index].leads_in);
+                    let delay = self.delay();
+                    let leadership = self.nodes[index].leads_in;
                     self.local(index, delay, Packet::RoundChecked { round, leadership });
                 }
                 LeadOutput::Answer { route, ask, granted, prev_over, is_long } => {

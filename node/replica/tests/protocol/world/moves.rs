@@ -108,7 +108,8 @@ impl World {
                 self.pump_moves(index);
             }
             Output::Import { stream, slots, begun, from, source, epoch } => {
-                let (region, own) = (regions_in(&[slots])[0], self.nodes[index].replica.gate_state().epoch);
+                let region = regions_in(&[slots])[0];
+                let own = self.nodes[index].replica.gate_state().epoch;
                 let note = self.nodes[index].data.imports[region].filter(|note| note.begun == begun);
                 let unlogged =
                     self.unlogged_imports.get(&(region, begun)).copied().filter(|_| !Rule::ImportInLog.holds());
@@ -139,7 +140,8 @@ impl World {
                 self.apply_imports(index);
             }
             Output::Empty { slots, ring } => {
-                let (regions, epoch) = (regions_in(&slots), self.nodes[index].replica.gate_state().epoch);
+                let regions = regions_in(&slots);
+                let epoch = self.nodes[index].replica.gate_state().epoch;
                 let delay = self.rng.below(5) * MS;
                 self.local(index, delay, Packet::Empty { regions, ring, epoch });
             }
@@ -165,15 +167,16 @@ impl World {
         for at in 0..self.nodes[index].exports.len() {
             loop {
                 let end = self.nodes[index].log.len() as u64;
-                let (log_end, node) = (self.position_at(index, end), &mut self.nodes[index]);
+                let log_end = self.position_at(index, end);
+                let node = &mut self.nodes[index];
                 let export = &mut node.exports[at];
-                let (to, stream, region) = (export.to, export.stream, export.region);
+                let to = export.to;
+                let stream = export.stream;
+                let region = export.region;
                 let what = if export.needs_scan {
                     (export.needs_scan, export.next) = (false, end + 1);
-                    let (set, keys) = (
-                        node.data.set.intersection(&Writes::of(region)),
-                        node.data.keys.intersection(&Writes::of(region)),
-                    );
+                    let set = node.data.set.intersection(&Writes::of(region));
+                    let keys = node.data.keys.intersection(&Writes::of(region));
                     MoveFrame::Scan { scanned: Box::new(ScanData { set, keys }), end: log_end }
                 } else if export.next <= end {
                     let first = export.next as usize - 1;
@@ -235,7 +238,8 @@ impl World {
         }
         let node = &mut self.nodes[index];
         let import = &mut node.imports[at];
-        let (region, begun) = (import.region, import.begun);
+        let region = import.region;
+        let begun = import.begun;
         let note = |position| ImportState { region, begun, position, ring };
         if std::mem::take(&mut import.to_begin) {
             import.may_write = true;
@@ -291,7 +295,8 @@ impl World {
     /// Used only when a test disables the rule that slots are emptied through the log.
     fn empty_by_own_view(&mut self, index: usize) {
         let node = &self.nodes[index];
-        let (shard, epoch) = (node.shard, node.shares.as_ref().map(|shares| shares.ring));
+        let shard = node.shard;
+        let epoch = node.shares.as_ref().map(|shares| shares.ring);
         let Some(ring) = self.rings.iter().find(|ring| Some(ring.epoch) == epoch).cloned() else { return };
         for region in 0..super::data::REGIONS {
             let slots = slots_of(region);

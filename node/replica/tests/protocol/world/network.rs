@@ -81,7 +81,8 @@ impl World {
         let (copy, boot, stream) = key;
         let Some(connection) = self.connections.get_mut(&key).filter(|c| c.alive) else { return };
         connection.alive = false;
-        let (a, b) = (self.rng.between(1, 100) * MS, self.rng.between(1, 100) * MS);
+        let a = self.rng.between(1, 100) * MS;
+        let b = self.rng.between(1, 100) * MS;
         let lost = Envelope { from: primary, to: copy, to_boot: Some(boot), packet: Packet::StreamLost { stream } };
         self.enqueue(self.now + a, lost);
         let packet = Packet::ReplicaLost { stream, boot };

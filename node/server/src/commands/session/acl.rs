@@ -119,7 +119,8 @@ fn set_user(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
         return RequestOutcome::Replied;
     }
     propose_change(call, reply, |users| {
-        let (current, updated) = (acl.user(name), acl.preview_change(name, apply)?);
+        let current = acl.user(name);
+        let updated = acl.preview_change(name, apply)?;
         // Applications often repeat the same SETUSER at every start, which needs no proposal.
         if current.as_deref() == Some(&updated) && acl.is_on_all_members(name) {
             return Ok(None);
@@ -197,7 +198,8 @@ fn propose_change(
     decide: impl FnOnce(&Users) -> Result<Option<UsersChange>, String>,
 ) -> Option<RequestOutcome> {
     let subcommand = call.subcommand().to_ascii_lowercase();
-    let (shared, session) = (&call.thread.shared, &mut *call.session);
+    let shared = &call.thread.shared;
+    let session = &mut *call.session;
     let why = if session.request.in_transaction {
         // EXEC cannot wait for the ring to commit a change.
         format!("Command 'acl|{subcommand}' not allowed inside a transaction")

@@ -240,7 +240,8 @@ fn maint_notifications(call: &Call<'_>, reply: &mut ReplyBuf) {
 }
 
 fn set_info(call: &mut Call<'_>, reply: &mut ReplyBuf) {
-    let (attribute, value) = (call.arg(2), call.arg(3));
+    let attribute = call.arg(2);
+    let value = call.arg(3);
     if !is_valid_name(value) {
         let attribute = text_of(attribute);
         return reply.error(&format!("ERR {attribute} cannot contain spaces, newlines or special characters."));

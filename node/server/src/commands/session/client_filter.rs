@@ -18,7 +18,9 @@ type Filter = Box<dyn Fn(&Client) -> bool>;
 /// The clients that pass all filters of the request, or the error to reply. `skips_me` is the default of `SKIPME`.
 /// If a filter is repeated, the last one counts, except that IDs add up.
 pub(super) fn select(call: &Call<'_>, mut skips_me: bool) -> Result<Vec<Arc<Client>>, String> {
-    let (mut filters, mut ids, mut other_ids) = (BTreeMap::new(), Vec::new(), Vec::new());
+    let mut filters = BTreeMap::new();
+    let mut ids = Vec::new();
+    let mut other_ids = Vec::new();
     let mut options = call.args_from(2);
     while !options.is_empty() {
         let [option, value, rest @ ..] = options else { return Err(SYNTAX.into()) };
@@ -72,7 +74,8 @@ fn positive(name: &str, number: i64) -> Result<u64, String> {
 /// Parses one filter. `option` must be in upper case.
 fn parse_filter(call: &Call<'_>, option: &str, value: &[u8]) -> Result<Filter, String> {
     let (name, is_negated) = option.strip_prefix("NOT-").map_or((option, false), |name| (name, true));
-    let (text, now_ms) = (String::from_utf8_lossy(value).into_owned(), call.shared().clock.now_ms());
+    let text = String::from_utf8_lossy(value).into_owned();
+    let now_ms = call.shared().clock.now_ms();
     let number = |name: &str| parse_int(value).ok_or_else(|| format!("ERR {name} is not an integer or out of range"));
     let filter: Filter = match name {
         "ADDR" => Box::new(move |client| client.addr.to_string() == text),
@@ -103,7 +106,8 @@ fn parse_filter(call: &Call<'_>, option: &str, value: &[u8]) -> Result<Filter, S
             Box::new(move |client| client.age_ms(now_ms) / 1_000 >= seconds)
         }
         "IDLE" if !is_negated => {
-            let (seconds, me) = (positive("idle", number("idle")?)?, call.session.client.id);
+            let seconds = positive("idle", number("idle")?)?;
+            let me = call.session.client.id;
             Box::new(move |client| client.id != me && client.idle_ms(now_ms) / 1_000 >= seconds)
         }
         "DB" => {
@@ -114,7 +118,8 @@ fn parse_filter(call: &Call<'_>, option: &str, value: &[u8]) -> Result<Filter, S
         "FLAGS" if has_all(FLAGS, &text) => Box::new(move |client| has_all(&client.flags(), &text)),
         "CAPA" if has_all("r", &text) => Box::new(move |client| has_all(client.capabilities(), &text)),
         "FLAGS" | "CAPA" => {
-            let (name, filter) = (name.to_ascii_lowercase(), if is_negated { option } else { "provided" });
+            let name = name.to_ascii_lowercase();
+            let filter = if is_negated { option } else { "provided" };
             return Err(format!("ERR Unknown {name} found in the {filter} filter: {text}"));
         }
         _ => return Err(SYNTAX.into()),

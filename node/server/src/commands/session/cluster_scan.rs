@@ -34,7 +34,8 @@ pub(super) fn cluster_scan(call: &mut Call<'_>, reply: &mut ReplyBuf) -> Request
     }
     let last = slot.map_or(Slot::FIRST, |slot| range_end(call.topology().as_deref(), slot));
     let access = if slot.is_none() || call.session.readonly { Access::ReplicaRead } else { Access::Read };
-    let (args, moment) = (call.args, call.moment());
+    let args = call.args;
+    let moment = call.moment();
     gated::run_gated(thread, call.session, access, slot, moment, reply, |ctx, reply| {
         thread.shared.engine.cluster_scan(args, last, ctx, reply).into()
     })

@@ -55,8 +55,10 @@ fn set(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
             return RequestOutcome::Replied;
         }
     };
-    let (shared, session) = (&call.thread.shared, &mut *call.session);
-    let (ring_config, config) = (&shared.ring_config, &call.thread.config);
+    let shared = &call.thread.shared;
+    let session = &mut *call.session;
+    let ring_config = &shared.ring_config;
+    let config = &call.thread.config;
     let status = match call.thread.rings.newest().filter(|_| shared.control().accepts_proposals()) {
         _ if session.db.bucket().is_some() => set_in_bucket(shared, session, &changes),
         None => {

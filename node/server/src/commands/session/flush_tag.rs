@@ -32,7 +32,8 @@ pub(super) fn flush_tag(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOut
         call.session.pending.tag_flush = None;
         return RequestOutcome::Replied;
     }
-    let (shared, tag) = (call.shared(), tag_of(call.arg(1)));
+    let shared = call.shared();
+    let tag = tag_of(call.arg(1));
     shared.clock.record_use(call.now);
     let begin = |_| PendingFlush::of_tag(shared.control(), call.session.db, tag, &call.session.client);
     call.session.pending.tag_flush = call.topology().and_then(begin);

@@ -169,7 +169,8 @@ pub(super) fn send(
     permit: Option<Permit>,
     protocol: Protocol,
 ) -> Rc<ProxiedRequest> {
-    let (thread, session) = (call.thread, &mut *call.session);
+    let thread = call.thread;
+    let session = &mut *call.session;
     let bytes = match &operation {
         Operation::Request(request) => request.commands.wire().len(),
         _ => session.request.bytes,
@@ -185,7 +186,8 @@ impl Session {
     /// Returns a barrier that opens once the source has this client's subscriptions. `None` if there is no source.
     pub(crate) fn barrier_at_source(&self, shared: &Shared) -> Option<Barrier> {
         shared.is_following().then(|| {
-            let (barrier, client) = (Barrier::default(), Arc::clone(&self.client));
+            let barrier = Barrier::default();
+            let client = Arc::clone(&self.client);
             let opened = barrier.clone();
             shared.pubsub.mirror.sync(move || {
                 opened.open();

@@ -143,7 +143,8 @@ fn restore(thread: &Thread, payload: &[u8], policy: &[&[u8]]) -> Result<(Library
 }
 
 fn list(thread: &Thread, mut options: &[&[u8]], reply: &mut ReplyBuf) -> Result<(), String> {
-    let (mut pattern, mut with_code) = (None, false);
+    let mut pattern = None;
+    let mut with_code = false;
     while let [word, rest @ ..] = options {
         options = rest;
         if word.eq_ignore_ascii_case(b"withcode") {

@@ -59,7 +59,8 @@ fn negotiate(call: &mut Call<'_>, reply: &mut ReplyBuf) -> Option<Protocol> {
             None => return refuse("ERR Protocol version is not an integer or out of range", reply),
         },
     };
-    let (mut credentials, mut name) = (None, None);
+    let mut credentials = None;
+    let mut name = None;
     let mut options = call.args_from(2);
     while let Some(option) = options.first() {
         options = match options {

@@ -131,7 +131,8 @@ fn follow(call: &Call<'_>, lines: &mut Lines) {
 }
 
 fn server(call: &Call<'_>, lines: &mut Lines) {
-    let (shared, config) = (call.shared(), &call.thread.config);
+    let shared = call.shared();
+    let config = &call.thread.config;
     let uptime_s = shared.clock.now_ms() / 1_000;
     lines.add("redis_version", REDIS_VERSION);
     lines.add("server_name", "ringmaster");
@@ -204,8 +205,10 @@ fn clients(call: &Call<'_>, lines: &mut Lines) {
 }
 
 fn memory(call: &Call<'_>, lines: &mut Lines) {
-    let (shared, engine) = (call.shared(), &call.shared().engine);
-    let (used, limit) = (engine.used_bytes(), engine.limits.maxmemory_bytes());
+    let shared = call.shared();
+    let engine = &call.shared().engine;
+    let used = engine.used_bytes();
+    let limit = engine.limits.maxmemory_bytes();
     let peak = shared.memory.sample_peak(shared.engine.used_bytes());
     let resident = ringmaster_runtime::memory::resident_bytes().unwrap_or(used);
     let (scripts, script_bytes) = engine.script_caches.size();
@@ -214,7 +217,8 @@ fn memory(call: &Call<'_>, lines: &mut Lines) {
     lines.add_peak(used, peak);
     // The overhead is the memory at startup, plus the buffers for clients and replicas.
     let backlog = engine.log().lag_after(engine.log().kept_after()).lacks_bytes as u64;
-    let (startup, clients) = (shared.memory.startup_bytes, shared.registry.memory_bytes() as u64);
+    let startup = shared.memory.startup_bytes;
+    let clients = shared.registry.memory_bytes() as u64;
     let overhead = startup.saturating_add(clients).saturating_add(backlog);
     let accounted = used.saturating_add(overhead);
     lines.add_count("used_memory_overhead", overhead);
@@ -256,8 +260,10 @@ fn percent(part: u64, whole: u64) -> f64 {
 }
 
 fn stats(call: &Call<'_>, lines: &mut Lines) {
-    let (shared, engine) = (call.shared(), &call.shared().engine);
-    let (totals, rates) = (shared.stats.totals(), &shared.rates);
+    let shared = call.shared();
+    let engine = &call.shared().engine;
+    let totals = shared.stats.totals();
+    let rates = &shared.rates;
     let kbps = |bytes: &std::sync::atomic::AtomicU64| format!("{:.2}", bytes.load(Ordering::Relaxed) as f64 / 1_024.0);
     lines.add_count("total_connections_received", totals.connections_accepted);
     lines.add_count("total_commands_processed", totals.commands);
@@ -383,7 +389,8 @@ fn bucket_stats(call: &Call<'_>, lines: &mut Lines) {
 }
 
 fn bucket_memory(call: &Call<'_>, lines: &mut Lines) {
-    let (engine, db) = (&call.shared().engine, call.session.db);
+    let engine = &call.shared().engine;
+    let db = call.session.db;
     let used = engine.bucket_use(db.account()).bytes;
     lines.add_bytes("used_memory", used);
     lines.add_peak(used, call.shared().memory.sample_bucket_peak(db.account(), used));

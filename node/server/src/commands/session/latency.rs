@@ -93,7 +93,8 @@ fn graph(Series { samples, max_ms }: &Series, now_s: u64) -> String {
     const ROWS: u64 = 4;
     let shown: Vec<_> = samples.iter().skip(samples.len().saturating_sub(COLUMNS)).collect();
     let times = || shown.iter().map(|sample| sample.took_ms);
-    let (low, high) = (times().min().unwrap_or(0), times().max().unwrap_or(0));
+    let low = times().min().unwrap_or(0);
+    let high = times().max().unwrap_or(0);
     let mut text = format!("high {high} ms, low {low} ms (all time high {max_ms} ms)\n");
     text.push_str(&"-".repeat(COLUMNS));
     text.push('\n');

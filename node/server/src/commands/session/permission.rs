@@ -232,8 +232,10 @@ impl Session {
         shared: &Arc<Shared>,
         spec: &'static CommandSpec,
     ) -> impl Fn(&[&[u8]]) -> bool + Send + Sync + use<> {
-        let (shared, db) = (Arc::downgrade(shared), self.db);
-        let (user, version) = (Arc::clone(&self.identity.user), self.identity.acl_version);
+        let shared = Arc::downgrade(shared);
+        let db = self.db;
+        let user = Arc::clone(&self.identity.user);
+        let version = self.identity.acl_version;
         move |args| {
             let Some(shared) = shared.upgrade() else { return false };
             let current_user = || shared.acl.user_by_full_name(user.full_name());

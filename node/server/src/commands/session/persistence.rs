@@ -170,7 +170,8 @@ fn last_save_s(call: &Call<'_>) -> u64 {
 pub(super) fn section(call: &Call<'_>, lines: &mut Lines) {
     let storage = call.shared().storage();
     let (facts, status) = storage.map(|storage| (storage.facts(), storage.status(boot_now()))).unzip();
-    let (facts, state) = (facts.unwrap_or_default(), status.as_ref().map(|status| status.state));
+    let facts = facts.unwrap_or_default();
+    let state = status.as_ref().map(|status| status.state);
     let outcome = |has_failed| if has_failed { "err" } else { "ok" };
     // Clients wait for `loading:0` before they send commands. Make them wait until this member has the ring, and during
     // a restore.

@@ -30,7 +30,10 @@ pub(super) fn module(call: &Call<'_>, reply: &mut ReplyBuf) {
 /// until then. The client waits, and is disconnected when the process exits. NOW and FORCE have no effect: they skip
 /// waiting for lagging replicas, and here the ring decides that.
 pub(super) fn shutdown(call: &Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
-    let (mut save, mut nosave, mut force, mut abort) = (false, false, false, false);
+    let mut save = false;
+    let mut nosave = false;
+    let mut force = false;
+    let mut abort = false;
     for option in call.args_from(1) {
         match option.to_ascii_uppercase().as_slice() {
             b"SAVE" => save = true,

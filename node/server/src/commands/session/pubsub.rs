@@ -163,7 +163,9 @@ pub(super) fn subscribe(call: &mut Call<'_>, kind: Kind, reply: &mut ReplyBuf) -
     // Register for role changes before the next role check, so that no subscriber misses the loss of the role.
     session.client.listen_to_role();
     let pubsub = &call.thread.shared.pubsub;
-    let (client, namespace, is_announced) = (&session.client, session.db.bucket(), call.thread.config.cluster_mode);
+    let client = &session.client;
+    let namespace = session.db.bucket();
+    let is_announced = call.thread.config.cluster_mode;
     let subscriptions = session.subscriptions.get_or_insert_with(|| {
         Box::new(Subscriptions::new(Arc::clone(client), Arc::clone(pubsub), namespace, is_announced))
     });
@@ -247,10 +249,12 @@ pub(super) fn publish_in_shard(call: &mut Call<'_>, reply: &mut ReplyBuf) -> Req
 
 /// Publishes the request's message.
 fn send(call: &mut Call<'_>, scope: Scope, reply: &mut ReplyBuf) {
-    let (shared, session) = (&call.thread.shared, &*call.session);
+    let shared = &call.thread.shared;
+    let session = &*call.session;
     // Publishing counts as use of this member, since some clients do nothing else.
     shared.clock.record_use(call.now);
-    let (pubsub, view) = (&shared.pubsub, session.pubsub_view());
+    let pubsub = &shared.pubsub;
+    let view = session.pubsub_view();
     let message = pubsub.message(view.namespace, scope, call.arg(1), call.arg(2));
     if session.request.in_transaction {
         // The message is published once the transaction has been executed.

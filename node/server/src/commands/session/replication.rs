@@ -42,7 +42,8 @@ impl Call<'_> {
 
 /// `ROLE`.
 pub(super) fn role(call: &Call<'_>, reply: &mut ReplyBuf) {
-    let (topology, replication) = (call.topology(), call.shared().control().replication());
+    let topology = call.topology();
+    let replication = call.shared().control().replication();
     let offset = i64::try_from(call.shared().engine.log().end().seq.0).unwrap_or(i64::MAX);
     if call.is_master() {
         let copies = in_sync_replicas(call, topology.as_deref(), &replication);
@@ -101,7 +102,8 @@ pub(super) fn wait(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
     if has_used_pool || may_have_moved && call.session.last_write.is_none() {
         // WAIT must also cover the client's writes at earlier primaries and over pooled connections. A serving primary
         // has all of them in its log, so wait for the end of the log.
-        let (gate, log) = (&call.shared().gate, call.shared().engine.log());
+        let gate = &call.shared().gate;
+        let log = call.shared().engine.log();
         if gate.may_execute(Access::Write, call.now) == Admission::Park {
             return RequestOutcome::Parked;
         }
@@ -113,7 +115,8 @@ pub(super) fn wait(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
 
 /// The replication section of INFO, without its heading.
 pub(super) fn section(call: &Call<'_>, out: &mut String) {
-    let (topology, replication) = (call.topology(), call.replication());
+    let topology = call.topology();
+    let replication = call.replication();
     let end = call.shared().engine.log().end();
     if call.is_master() {
         let copies = in_sync_replicas(call, topology.as_deref(), &replication);

@@ -96,7 +96,8 @@ impl<'a> ScriptRequest<'a> {
         let (interpreter, script, new_body) = match function {
             Some((interpreter, script)) => (interpreter, script, None),
             None => {
-                let (interpreter, engine) = (thread.scripts.interpreter_of(bucket)?, &thread.shared.engine);
+                let interpreter = thread.scripts.interpreter_of(bucket)?;
+                let engine = &thread.shared.engine;
                 slices.limit(session.db.bucket());
                 let id = if by_id { parse_id(script).ok_or(NO_SCRIPT)? } else { script_id(script) };
                 let compile = |body: &[u8]| compile(&interpreter, bucket, (&id, body), slices);
@@ -274,7 +275,8 @@ impl ScriptHost<'_, '_, '_, '_> {
             reply.error("ERR This Valkey command is not allowed from script");
             return HostReply::Replied;
         }
-        let (mark, timed_from) = (reply.len(), (may_be_slow(spec) || shared.command_logs.times_all()).then(boot_now));
+        let mark = reply.len();
+        let timed_from = (may_be_slow(spec) || shared.command_logs.times_all()).then(boot_now);
         match spec.handler {
             Handler::Data(_) if !self.confinement.admits(spec, args) => return HostReply::Abandon,
             _ if self.thread.config.cluster_mode && self.uses_foreign_slot(spec, args) => {
@@ -490,7 +492,8 @@ pub(super) fn eval(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
     let checks = (call.session.rights(&thread.shared.acl), call.session.reader(reply.protocol()));
     let is_replica_read = call.session.readonly && call.spec.flags.has(Flags::READONLY);
     // `slices` must be dropped only after the script's lanes have been released.
-    let (mut slices, client) = (TimeSlices::new(&thread.shared), Arc::clone(&call.session.client));
+    let mut slices = TimeSlices::new(&thread.shared);
+    let client = Arc::clone(&call.session.client);
     let mut request = match ScriptRequest::parse(thread, call.spec, call.args, checks, call.session, &mut slices) {
         Ok(request) => request,
         Err(error) => {

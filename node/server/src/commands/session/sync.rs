@@ -62,7 +62,8 @@ fn refusal(call: &mut Call<'_>) -> Option<String> {
     if let Some(denial) = lookup(b"replconf").and_then(|spec| call.session.denial(shared, spec, &[b"replconf"])) {
         return Some(format!("NOPERM {denial}"));
     }
-    let (session, topology) = (&*call.session, call.topology());
+    let session = &*call.session;
+    let topology = call.topology();
     let refusal = match topology.as_ref().map(|topology| &topology.ring) {
         _ if session.sync.has_listening_port && !session.sync.rdb_only => NO_REPLICAS,
         Some(ring) if session.peer.at_proxy_port && ring.shards.len() > 1 && !session.sync.functions_only => {

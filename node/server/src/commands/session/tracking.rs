@@ -53,7 +53,8 @@ pub(super) fn tracking(call: &mut Call<'_>, on: bool, reply: &mut ReplyBuf) -> R
     let mut interest = None;
     if on && call.session.peer.at_proxy_port {
         // The other members must report their changes before this client reads.
-        let (announcer, client) = (&call.shared().pubsub.announcer, Arc::clone(&call.session.client));
+        let announcer = &call.shared().pubsub.announcer;
+        let client = Arc::clone(&call.session.client);
         let (requested, barrier) = call.session.pending.tracking_setup.take().unwrap_or_else(|| {
             (announcer.want(call.session.db.bucket(), Topic::Invalidations), announcer.barrier(move || client.poke()))
         });
@@ -142,7 +143,9 @@ fn set_tracking(call: &mut Call<'_>, on: bool, interest: Option<Interest>, reply
         call.session.writer = RandomState::new().hash_one(client.id) | 1;
     }
     *client.mail.tracking.lock() = Some(options);
-    let (client, registry, writer) = (Arc::clone(client), Arc::clone(&shared.registry), call.session.writer);
+    let client = Arc::clone(client);
+    let registry = Arc::clone(&shared.registry);
+    let writer = call.session.writer;
     let outbox = Arc::clone(&shared.outbox);
     let tracker = Arc::new(Tracker { client, registry, outbox, audience, options, writer, prefixes: all });
     shared.tracking.begin(&tracker);
@@ -289,7 +292,8 @@ impl Session {
     /// keys, and the client's own writes, whose invalidation could otherwise arrive well after the reply.
     pub(super) fn track_at_source(&self, thread: &Thread, (spec, args): (&CommandSpec, &[&[u8]]), protocol: Protocol) {
         let Some(TrackingState { tracker, .. }) = self.tracked.as_deref() else { return };
-        let (tracking, id) = (&thread.shared.tracking, self.client.id);
+        let tracking = &thread.shared.tracking;
+        let id = self.client.id;
         let script_reads = spec.flags.has(Flags::SCRIPT) && self.reader(protocol).is_some();
         for key in spec.keys_of(args).into_iter().flatten() {
             if script_reads && key.len() > NAME_BYTES_MAX {

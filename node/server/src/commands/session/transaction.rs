@@ -503,7 +503,9 @@ pub(crate) fn execute(
     // `slices` must be dropped only after the transaction's lanes have been released.
     let slices = RefCell::new(TimeSlices::new(&thread.shared));
     let mark = reply.len();
-    let (began, mut times, mut db) = (boot_now(), Vec::new(), session.db);
+    let began = boot_now();
+    let mut times = Vec::new();
+    let mut db = session.db;
     let outcome = gated::run_gated_with_session(
         thread,
         session,
@@ -523,7 +525,8 @@ pub(crate) fn execute(
                 Some(session.db)
             };
             let mut script_fn = |script: QueuedScript<'_, '_>, queued: &TxnCommand<'_>, reply: &mut ReplyBuf| {
-                let (session, slices) = (&mut **session.borrow_mut(), &mut *slices.borrow_mut());
+                let session = &mut **session.borrow_mut();
+                let slices = &mut *slices.borrow_mut();
                 super::script::run_queued(thread, queued, script, (access, rights.clone()), slices, session, reply);
             };
             let mut yield_now = |before_yield: &mut dyn FnMut()| {
@@ -535,7 +538,8 @@ pub(crate) fn execute(
                 }
             };
             let yield_now: Option<SuspendFn<'_>> = if is_long { Some(&mut yield_now) } else { None };
-            let (logs, traffic) = (&thread.shared.command_logs, &thread.shared.traffic);
+            let logs = &thread.shared.command_logs;
+            let traffic = &thread.shared.traffic;
             let mut on_command_done = |index: usize, replied: &[u8]| {
                 let is_timed = logs.times_all() || traffic.has_slot_stats();
                 let took =
@@ -543,7 +547,8 @@ pub(crate) fn execute(
                 if let Some(&TxnCommand { spec, args }) = queued.get(index).filter(|_| first_time) {
                     count_queued(thread, args, replied);
                     if traffic.is_observed() {
-                        let (db, reply_bytes) = (session.borrow().db, replied.len());
+                        let db = session.borrow().db;
+                        let reply_bytes = replied.len();
                         traffic.count(engine, Execution { db, spec, args, reply_bytes, took });
                     }
                 }

@@ -30,7 +30,8 @@ impl Session {
         if self.is_watching() && !can_lose_watch && !(self.peer.at_proxy_port && self.has_lost_watch()) {
             return None;
         }
-        let (mut state, mode) = (self.settings(protocol)?, self.reply_mode);
+        let mut state = self.settings(protocol)?;
+        let mode = self.reply_mode;
         let begun = self.transaction.as_ref().map(|transaction| transaction.as_requests()).unwrap_or_default();
         if self.peer.at_proxy_port {
             // This member continues to serve the client's subscriptions and tracking.
@@ -73,7 +74,8 @@ impl Session {
 
     /// Logs in as the ticket's user. Only the ticket of a move can stand in for a password or a certificate.
     pub(crate) fn log_in_by_ticket(&mut self, acl: &Acl, ticket: &Ticket) -> Result<(), TicketError> {
-        let (state, version) = (&ticket.snapshot.state, acl.version());
+        let state = &ticket.snapshot.state;
+        let version = acl.version();
         let Some(name) = state.user() else { return Ok(()) };
         let user = acl.user_by_full_name(name).filter(|user| acl.enabled_user(user.name()).is_some());
         let user = user.ok_or(TicketError::User)?;
@@ -94,7 +96,8 @@ impl Session {
         thread: &Thread,
         snapshot: &Snapshot,
     ) -> Result<(Protocol, Option<Barrier>), TicketError> {
-        let (mut replies, mut barrier) = (ReplyBuf::new(Protocol::Resp2), None);
+        let mut replies = ReplyBuf::new(Protocol::Resp2);
+        let mut barrier = None;
         let requests = [snapshot.state.own_requests().wire(), &snapshot.transaction].concat();
         self.peer.is_replaying = true;
         for args in split_requests(&requests) {

@@ -29,7 +29,9 @@ impl Adapter {
     /// Waits until each request of the batch has a reply.
     pub(crate) async fn complete(&mut self) -> Result<(), Disconnect> {
         let client = Arc::clone(&self.session.client);
-        let (mut pending_before, mut deadline, mut is_listed) = (usize::MAX, Mono::ZERO, false);
+        let mut pending_before = usize::MAX;
+        let mut deadline = Mono::ZERO;
+        let mut is_listed = false;
         let outcome = loop {
             // Clear the wakeup flag before checking its cause, so that no wakeup is lost.
             client.take_poke();
@@ -169,7 +171,8 @@ impl Adapter {
     /// Starts the queued requests that cannot overtake an earlier request for their slot. Returns whether any started.
     fn begin_queued(&mut self, steps: &mut [Step], moment: Moment) -> bool {
         let topology = self.thread.rings.newest();
-        let (arg_bytes, arg_ends) = (std::mem::take(&mut self.arg_bytes), std::mem::take(&mut self.arg_ends));
+        let arg_bytes = std::mem::take(&mut self.arg_bytes);
+        let arg_ends = std::mem::take(&mut self.arg_ends);
         // For each slot, the member to which its earlier requests were sent. `None` if later requests must wait.
         let mut earlier: BTreeMap<Option<Slot>, Option<Holder>> = BTreeMap::new();
         let mut has_begun = false;

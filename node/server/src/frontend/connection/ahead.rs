@@ -33,7 +33,8 @@ impl Connection {
     }
 
     fn locate_ahead(&mut self) {
-        let (engine, db) = (&self.thread.shared.engine, self.session.db);
+        let engine = &self.thread.shared.engine;
+        let db = self.session.db;
         self.input.locate_ahead(|key| engine.locate(db, key));
     }
 }

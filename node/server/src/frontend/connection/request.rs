@@ -34,7 +34,8 @@ impl Connection {
         session.request.has_blocked = waits_until.is_some_and(|(offset, _)| offset == input.offset());
         let mark = replies.mark();
         replies.request_offset = input.offset();
-        let (mode, db) = (session.reply_mode, session.db);
+        let mode = session.reply_mode;
+        let db = session.db;
         let located = input.located();
         (session.request.bytes, session.request.follows_gated_reply) = (len, replies.awaits_gate());
         let outcome = with_args(input.args(), |args| match args {

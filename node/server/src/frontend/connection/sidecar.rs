@@ -103,7 +103,8 @@ impl Connection {
 
     /// Gives a blocked request back to the member that has forwarded it. The next request may be executed.
     pub(super) fn give_back(&mut self, len: usize, wait: &BlockedRequest) -> bool {
-        let (mark, resolved) = (self.replies.mark(), wait.resolved_request());
+        let mark = self.replies.mark();
+        let resolved = wait.resolved_request();
         self.replies.buf().raw(&mark_with(WITHDRAWN, resolved.as_ref().map_or(&[], Requests::wire)));
         self.replies.hold_for_order(mark);
         self.waits_until = None;

@@ -69,7 +69,8 @@ impl Api {
             ("keys", Some(key), &Method::GET) => self.get(key, &query(&["fill", "below", "wait"])?).await,
             ("keys", Some(key), &Method::HEAD) => self.get(key, &query(&[])?).await,
             ("keys", Some(key), &Method::PUT) => {
-                let (query, condition) = (query(&["ttl", "tag"])?, condition_of(&head.headers)?);
+                let query = query(&["ttl", "tag"])?;
+                let condition = condition_of(&head.headers)?;
                 self.check_fits_bucket(body)?;
                 let mut command = set(key, self.read(body).await?.into(), query.ttl, &query.tags)?;
                 command.splice(3..3, condition.into_iter().map(Cow::Borrowed));
@@ -137,7 +138,8 @@ impl Api {
         }
         let [fill, below] = [fill, query.below.unwrap_or_default()].map(|duration| duration.as_secs_f64().to_string());
         let command: [&[u8]; 6] = [b"GETEX", key, b"FILL", fill.as_bytes(), b"BELOW", below.as_bytes()];
-        let (until, mut pause) = (boot_now().plus(wait), PAUSE_FIRST);
+        let until = boot_now().plus(wait);
+        let mut pause = PAUSE_FIRST;
         loop {
             let values = self.adapter.call(&command).await??;
             let left = until.since(boot_now());

@@ -16,11 +16,14 @@ impl Connection {
     ) -> Option<AfterBatch> {
         let Packet { header, key, .. } = packet;
         let format = ReplyFormat::Binary(header);
-        let (mut next, mut bytes) = (None, Vec::new());
+        let mut next = None;
+        let mut bytes = Vec::new();
         let response = match packet.request() {
             _ if !is_authenticated && header.needs_authentication() => Status::AuthFailure.into(),
             Request::Keyed { command, line, data } => {
-                let (located, command, line) = (ahead.locate(key), command.as_bytes(), line.as_bytes());
+                let located = ahead.locate(key);
+                let command = command.as_bytes();
+                let line = line.as_bytes();
                 let step = match data {
                     Some(data) => self.adapter.add_for_key(located, &[command, key, line, data]),
                     None => self.adapter.add_for_key(located, &[command, key, line]),

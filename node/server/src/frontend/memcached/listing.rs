@@ -107,7 +107,8 @@ fn write_item(format: ListingFormat, key: &[u8], metadata: &str, now_s: u64, out
             write!(output, " [{len} b; {} s]\r\n", expires_s().unwrap_or(0))
         }
         ListingFormat::Metadump => {
-            let (key, expires_s) = (percent_encode(key, ENCODED), expires_s().map_or(-1, i128::from));
+            let key = percent_encode(key, ENCODED);
+            let expires_s = expires_s().map_or(-1, i128::from);
             let [idle_s, cas, size] = ["la=", "cas=", "size="].map(|name| field(name).unwrap_or(0));
             let used_s = now_s.saturating_sub(idle_s);
             // memcached ends these lines without a carriage return.

@@ -49,7 +49,8 @@ impl Connection {
 
 /// Whether executing the complete requests in `input` changes nothing.
 fn only_reads(mut input: &[u8]) -> bool {
-    let (mut framer, limits) = (Framer::default(), FrameLimits { line_bytes_max: input.len(), data_bytes_max: 0 });
+    let mut framer = Framer::default();
+    let limits = FrameLimits { line_bytes_max: input.len(), data_bytes_max: 0 };
     loop {
         let (is_read, len) = match framer.next(input, limits) {
             Arrival::Incomplete(_) | Arrival::Malformed(_) | Arrival::LineTooLong => return true,

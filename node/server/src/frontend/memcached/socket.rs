@@ -18,7 +18,8 @@ const RETAINED_BYTES_MAX: usize = 2 * READ_BYTES_MAX;
 impl Connection {
     /// Waits for more input. The current request needs at least `wanted_bytes` more. May return without reading any.
     pub(super) async fn read(&mut self, wanted_bytes: usize) -> Result<(), Disconnect> {
-        let (thread, client) = (std::rc::Rc::clone(&self.adapter.thread), Arc::clone(&self.adapter.session.client));
+        let thread = std::rc::Rc::clone(&self.adapter.thread);
+        let client = Arc::clone(&self.adapter.session.client);
         let last_read = self.input.len();
         self.offset += self.at as u64;
         self.input.drain(..std::mem::take(&mut self.at));
@@ -70,7 +71,8 @@ impl Connection {
         self.record_memory();
         let_others_execute().await;
         let Self { stream, output, adapter, .. } = self;
-        let (thread, client) = (&adapter.thread, &adapter.session.client);
+        let thread = &adapter.thread;
+        let client = &adapter.session.client;
         let mut rest = output.as_slice();
         poll_fn(|cx| {
             while !rest.is_empty() {

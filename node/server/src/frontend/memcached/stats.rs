@@ -97,7 +97,8 @@ async fn general(adapter: &mut Adapter) -> Result<Result<Stats, Refusal<'_>>, Di
     adapter.clear();
     let sizes = adapter.add(&[b"DBSIZE"]);
     let info: [&[u8]; 6] = [b"INFO", b"clients", b"memory", b"stats", b"cpu", b"memcached"];
-    let (infos, of_replicas) = (adapter.add(&info), adapter.add_for_replicas(&info));
+    let infos = adapter.add(&info);
+    let of_replicas = adapter.add_for_replicas(&info);
     adapter.complete().await?;
     let adapter = &*adapter;
     let mut refusals = sizes.clone().chain(infos.clone()).filter_map(|step| adapter.reply(step).err());

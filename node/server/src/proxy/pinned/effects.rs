@@ -88,7 +88,8 @@ impl PinnedConnection {
 
     /// Determines the current request's effect. Returns `None` if the request gets no reply, as for an empty line.
     fn classify(&mut self, now: Mono) -> Option<Effect> {
-        let (spec, shared) = (lookup(self.input.args().next()?), &self.thread.shared);
+        let spec = lookup(self.input.args().next()?);
+        let shared = &self.thread.shared;
         shared.clock.record_use(now);
         if let Some(spec) = spec {
             self.client.record_command(spec, shared.clock.ms_of(now));
@@ -196,7 +197,8 @@ impl PinnedConnection {
         }
         let Some(request) = self.sent.get_mut(self.answered) else { return };
         let effect = std::mem::replace(&mut request.effect, Effect::Nothing);
-        let (mut ends, keeps_caching) = (false, matches!(effect, Effect::SetsState(_)));
+        let mut ends = false;
+        let keeps_caching = matches!(effect, Effect::SetsState(_));
         if let Some(sidecar) = &mut self.sidecar {
             sidecar.record_reply(&effect, is_error && self.in_transaction);
         }

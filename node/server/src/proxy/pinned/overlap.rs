@@ -82,7 +82,8 @@ mod tests {
 
     #[tokio::test]
     async fn each_message_is_delivered_once_in_the_order_of_the_former_primary() {
-        let (mut overlap, now) = (Overlap::default(), boot_now());
+        let mut overlap = Overlap::default();
+        let now = boot_now();
         for (sender, text, should_deliver) in [
             (Former, "a", true),
             (Current, "a", false),
@@ -118,7 +119,8 @@ mod tests {
     async fn a_repeatedly_published_message_is_delivered_each_time() {
         let ms = Duration::from_millis;
         for is_former_first in [true, false] {
-            let (mut overlap, began) = (Overlap::default(), boot_now());
+            let mut overlap = Overlap::default();
+            let began = boot_now();
             // The next primary did not know the subscription yet.
             assert!(overlap.should_deliver_at(began, Former, &message("clock", "tick")));
             for n in 1..5 {
@@ -139,7 +141,8 @@ mod tests {
 
     #[tokio::test]
     async fn invalidations_and_keyspace_notifications_are_not_deduplicated() {
-        let (mut overlap, now) = (Overlap::default(), boot_now());
+        let mut overlap = Overlap::default();
+        let now = boot_now();
         let invalidation = b">2\r\n$10\r\ninvalidate\r\n*1\r\n$1\r\na\r\n";
         for sender in [Former, Current] {
             assert!(overlap.should_deliver_at(now, sender, invalidation), "{sender:?}");

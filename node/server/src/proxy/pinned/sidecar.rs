@@ -146,7 +146,8 @@ impl PinnedConnection {
 
     /// The session's state after the requests that are answered.
     fn snapshot(&self) -> Option<Snapshot> {
-        let (mut state, mut transaction) = (self.state.clone(), self.begun.wire().to_vec());
+        let mut state = self.state.clone();
+        let mut transaction = self.begun.wire().to_vec();
         state.set_lost_watch(self.watches);
         for request in self.sent.iter().take(self.answered) {
             transaction.extend_from_slice(self.input.kept_from(request.offset)?.get(..request.len)?);

@@ -367,7 +367,8 @@ impl PinnedConnection {
     /// ring.
     pub(super) fn should_resume(&mut self, primary: Option<Holder>, is_quiet: bool) -> bool {
         let me = self.thread.shared.holder;
-        let (is_idle, has_connection) = (self.sent.is_empty(), self.upstream.is_some());
+        let is_idle = self.sent.is_empty();
+        let has_connection = self.upstream.is_some();
         let Some(temporary) = self.temporary.as_mut().filter(|_| !self.ending) else { return false };
         let leads_nowhere = match temporary.is_dedicated {
             true => temporary.watches,

@@ -82,7 +82,8 @@ mod tests {
     fn later(request: &str) -> Option<String> {
         let args: Vec<&[u8]> = request.split(' ').map(str::as_bytes).collect();
         let until = end_of_wait(&args, Mono::ZERO)?;
-        let (now, line) = (Mono::ZERO.plus(Duration::from_millis(1_500)), format!("{request}\r\n"));
+        let now = Mono::ZERO.plus(Duration::from_millis(1_500));
+        let line = format!("{request}\r\n");
         let sent = with_deadline(until, now, line.as_bytes(), &ParseLimits::AUTHENTICATED)?;
         let sent = String::from_utf8(sent.wire().to_vec()).unwrap();
         Some(sent.lines().filter(|line| !line.starts_with(['*', '$'])).collect::<Vec<_>>().join(" "))

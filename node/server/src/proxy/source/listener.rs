@@ -144,7 +144,8 @@ impl<'a> Listener<'a> {
     }
 
     async fn run(mut self, updates: &mut UnboundedReceiver<Update>) -> io::Result<()> {
-        let (mut ticks, mut silent_ticks) = (interval(TICK), 0);
+        let mut ticks = interval(TICK);
+        let mut silent_ticks = 0;
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         ticks.reset();
         self.reconcile_all();

@@ -52,7 +52,8 @@ pub(crate) struct Relay {
 
 impl Relay {
     pub(crate) fn start(thread: &Thread) -> Self {
-        let ((jobs, queue), (client, _client)) = (mpsc::unbounded_channel(), oneshot::channel());
+        let (jobs, queue) = mpsc::unbounded_channel();
+        let (client, _client) = oneshot::channel();
         let limits = thread.limits();
         let of_all_clients = Some(limits.memory_bytes_max).filter(|bytes| *bytes > 0).unwrap_or(usize::MAX);
         tokio::task::spawn_local(run(

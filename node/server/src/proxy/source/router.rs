@@ -95,7 +95,8 @@ impl Router {
             why: "this member lost its lease".into(),
         };
         let mut pending: Vec<_> = requests.iter().copied().enumerate().map(new).collect();
-        let (mut progress_at, mut pause) = (boot_now(), Duration::ZERO);
+        let mut progress_at = boot_now();
+        let mut pause = Duration::ZERO;
         while !pending.is_empty() && context.is_permitted() {
             let before = pending.len();
             match context.shared.following.servers().await {
@@ -136,7 +137,8 @@ impl Router {
         let is_cluster = servers.topology.is_cluster;
         let unsent = pending.split_off(if is_cluster { safe_to_pipeline(&pending) } else { pending.len() });
         let mut outcomes = self.send(context, servers, pending).await.into_iter();
-        let (mut again, mut is_lost) = (Vec::<PendingRequest<'a>>::new(), false);
+        let mut again = Vec::<PendingRequest<'a>>::new();
+        let mut is_lost = false;
         while let Some((pending, outcome)) = outcomes.next() {
             let PendingRequest { index, request, .. } = pending;
             let conflicts = |other: &PendingRequest<'_>| !is_cluster || !request.keys.is_disjoint(&other.request.keys);
@@ -179,7 +181,8 @@ impl Router {
         servers: &Servers,
         pending: Vec<PendingRequest<'a>>,
     ) -> Vec<(PendingRequest<'a>, Outcome)> {
-        let (mut by_server, mut outcomes) = (BTreeMap::<String, Vec<PendingRequest<'a>>>::new(), Vec::new());
+        let mut by_server = BTreeMap::<String, Vec<PendingRequest<'a>>>::new();
+        let mut outcomes = Vec::new();
         for pending in pending {
             match self.address_for(servers, &pending) {
                 Ok(address) => by_server.entry(address).or_default().push(pending),

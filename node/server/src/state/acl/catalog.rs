@@ -175,7 +175,9 @@ mod tests {
 
     #[test]
     fn a_container_is_set_with_its_subcommands() {
-        let (config, get, set) = ("config", "config|get", "config|set");
+        let config = "config";
+        let get = "config|get";
+        let set = "config|set";
         let id = |name| CommandId::find(name).unwrap();
         let mut commands = CommandSet::none();
         commands.set_all_of(id(config), true);

@@ -90,7 +90,8 @@ impl UserFiles {
         let passwords = self.passwords.as_ref().map(WatchedFile::read).transpose()?;
         let is_new =
             |watched: &Option<WatchedFile>, text: &Option<Vec<u8>>| watched.as_ref().is_some_and(|w| w.text != *text);
-        let (new_users, new_passwords) = (is_new(&self.acl, &users), is_new(&self.passwords, &passwords));
+        let new_users = is_new(&self.acl, &users);
+        let new_passwords = is_new(&self.passwords, &passwords);
         if !new_users && !new_passwords {
             return Ok(false);
         }

@@ -404,12 +404,14 @@ fn parse_databases(ids: &[u8]) -> Option<BTreeSet<u32>> {
 fn parse_key_pattern(text: &[u8]) -> Option<KeyPattern> {
     // Without a tilde the pattern is empty, as in Valkey.
     let mut parts = text.splitn(2, |byte| *byte == b'~');
-    let (letters, pattern) = (parts.next()?, parts.next().unwrap_or_default());
+    let letters = parts.next()?;
+    let pattern = parts.next().unwrap_or_default();
     let letters = letters.to_ascii_uppercase();
     if letters.is_empty() || letters.iter().any(|letter| !matches!(letter, b'R' | b'W')) {
         return None;
     }
-    let (reads, writes) = (letters.contains(&b'R'), letters.contains(&b'W'));
+    let reads = letters.contains(&b'R');
+    let writes = letters.contains(&b'W');
     Some(KeyPattern { pattern: pattern.into(), reads, writes })
 }
 

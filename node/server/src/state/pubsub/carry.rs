@@ -69,7 +69,8 @@ impl Carry {
 
     /// Starts to hold back this member's messages for `names`. The client has had those in `delivered`.
     pub(crate) fn begin_merge(&self, names: BTreeSet<Name>, delivered: &[u64]) {
-        let (mut merge, now) = (Merge { names, ..Merge::default() }, boot_now());
+        let mut merge = Merge { names, ..Merge::default() };
+        let now = boot_now();
         delivered.iter().for_each(|hash| merge.duplicates.record_delivered(now, *hash));
         self.with_state(|state| state.merge = Some(merge));
     }
@@ -156,7 +157,9 @@ impl State {
 
     fn receive(&mut self, bytes: &[u8]) -> Result<usize, InvalidReply> {
         let Some(merge) = &mut self.merge else { return Ok(0) };
-        let (mut partial, mut start, now) = (std::mem::take(&mut merge.partial), 0, boot_now());
+        let mut partial = std::mem::take(&mut merge.partial);
+        let mut start = 0;
+        let now = boot_now();
         partial.extend_from_slice(bytes);
         while let Some(piece) = merge.framer.next(partial.get(merge.framed..).unwrap_or_default())? {
             merge.framed += piece.len;
@@ -190,7 +193,8 @@ mod tests {
     #[test]
     fn equal_messages_arrive_once_each_and_in_order() {
         let tick = |number| message(&[b"message"], [b"clock", b"tick"], Some(number)).to_vec();
-        let (former, next) = (Carry::default(), Carry::default());
+        let former = Carry::default();
+        let next = Carry::default();
         former.record_deliveries();
         assert!(former.admit(&tick(1)));
         next.begin_merge([(Kind::Channel, b"clock"[..].into())].into(), &former.delivered());
@@ -204,7 +208,8 @@ mod tests {
 
     #[test]
     fn nothing_is_delivered_after_its_subscription_has_ended() {
-        let (carry, news) = (Carry::default(), message(&[b"message"], [b"news", b"hi"], Some(1)));
+        let carry = Carry::default();
+        let news = message(&[b"message"], [b"news", b"hi"], Some(1));
         carry.begin_merge([(Kind::Channel, b"news"[..].into())].into(), &[]);
         carry.receive(&news).unwrap();
         carry.unsubscribe(Some((Kind::Channel, b"news")));

@@ -107,7 +107,8 @@ mod tests {
 
     #[test]
     fn a_late_copy_is_recognized_by_its_number() {
-        let (mut duplicates, now) = (Duplicates::default(), Mono::ZERO);
+        let mut duplicates = Duplicates::default();
+        let now = Mono::ZERO;
         let news = message(&[b"message"], [b"news", b"hi"], Some(1));
         assert!(duplicates.should_deliver(now, Sender::Former, &news));
         assert!(!duplicates.should_deliver(now.plus(OVERLAP * 2), Sender::Current, &news));

@@ -97,7 +97,8 @@ impl Subscriptions {
 
     /// Stops counting the client as a subscriber, because it is moving to another member. It still gets its messages.
     pub(crate) fn leave(&mut self) {
-        let (id, leaving) = (self.client.id, self.client.id + LEAVING);
+        let id = self.client.id;
+        let leaving = self.client.id + LEAVING;
         self.id = leaving;
         for (kind, name) in self.mine.keys() {
             self.all.change((self.namespace, *kind), name, self.is_announced, |subscribers| {

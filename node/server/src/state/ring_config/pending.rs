@@ -53,7 +53,8 @@ impl RingConfig {
 
     fn pending_change(&self) -> Option<ConfigChange> {
         let applied = self.applied.lock();
-        let (if_version, settings) = (applied.config.version, applied.pending.clone());
+        let if_version = applied.config.version;
+        let settings = applied.pending.clone();
         (!settings.is_empty()).then_some(ConfigChange { if_version, author: Author::Client, settings })
     }
 

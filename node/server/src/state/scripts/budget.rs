@@ -64,7 +64,8 @@ mod tests {
 
     #[test]
     fn time_in_which_the_thread_does_not_run_is_not_counted() {
-        let (scripts, budget) = (Scripts::default(), Budget::new(16));
+        let scripts = Scripts::default();
+        let budget = Budget::new(16);
         scripts.bucket_time_limit_ms.store(200, Ordering::Relaxed);
         std::thread::sleep(Duration::from_millis(250));
         budget.charge(&scripts, &Clock::start());
@@ -73,7 +74,8 @@ mod tests {
 
     #[test]
     fn freed_data_earns_more_time_up_to_the_highest_limit() {
-        let (scripts, budget) = (Scripts::default(), Budget::new(16));
+        let scripts = Scripts::default();
+        let budget = Budget::new(16);
         for (used_ms, freed_kib, is_spent) in [
             (499, 0, false),
             (500, 255, true),

@@ -30,7 +30,9 @@ pub(super) async fn reconcile(
     let mut applied = addresses::repoint(&context.client, (observed, plan), &mut present, refusals).await;
     let mut changed = plan.blocks_evictions && close_pdbs(context, observed, &handles.pdbs, refusals).await;
     let Some((spec, wanted)) = &plan.desired else { return changed || !applied.is_empty() };
-    let (client, uid, cluster) = (&context.client, spec.uid.as_str(), &observed.cluster);
+    let client = &context.client;
+    let uid = spec.uid.as_str();
+    let cluster = &observed.cluster;
     let pdbs = if plan.blocks_evictions { Vec::new() } else { build::pdbs(spec, wanted) };
     let mut services = build::services(spec).to_vec();
     if let Some(addresses) = &plan.addresses {
@@ -86,7 +88,8 @@ async fn close_pdbs(
     pdbs: &[PodDisruptionBudget],
     refusals: &mut Refusals,
 ) -> bool {
-    let (cluster, mut changed) = (&observed.cluster, false);
+    let cluster = &observed.cluster;
+    let mut changed = false;
     let (Some(ring), Some(uid)) = (&observed.ring, cluster.uid()) else { return false };
     let api: Api<PodDisruptionBudget> =
         Api::namespaced(context.client.clone(), &cluster.namespace().unwrap_or_default());

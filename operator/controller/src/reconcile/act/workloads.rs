@@ -27,7 +27,8 @@ impl Executor<'_> {
             }
         }
         if matches!(result, Ok(StepOutcome::Done)) {
-            let (cluster, action) = (reference(&self.observed.cluster), format!("Member{}", new.member));
+            let cluster = reference(&self.observed.cluster);
+            let action = format!("Member{}", new.member);
             publish(self.context, &cluster, EventType::Warning, "AffinityRejected", &note, action).await;
         }
         result
@@ -112,8 +113,8 @@ impl Executor<'_> {
     ) -> Result<StepOutcome, ClusterError> {
         let Some(set) = self.stateful_set(spec, member).await? else { return Ok(StepOutcome::AlreadyDone) };
         let api: Api<Pod> = Api::namespaced(self.context.client.clone(), &spec.namespace);
-        let (name, patch) =
-            (names::pod(&spec.name, member), Patch::Strategic(build::resized_pod(spec, &set, uid, limit)));
+        let name = names::pod(&spec.name, member);
+        let patch = Patch::Strategic(build::resized_pod(spec, &set, uid, limit));
         match with_timeout("resize pod", api.patch_subresource("resize", &name, &patch_params(), &patch)).await {
             Ok(_) => Ok(StepOutcome::Done),
             // It is not an error if Kubernetes cannot resize the pod: the member is replaced instead.

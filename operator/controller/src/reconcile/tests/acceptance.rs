@@ -68,7 +68,8 @@ async fn a_refusal_that_every_spec_gets_is_not_blamed_on_the_change() {
 async fn a_failed_observation_withdraws_the_conditions_and_the_metrics() {
     let (api, context) = with_members().await;
     let has = |series: &str| context.metrics.text().unwrap().contains(series);
-    let (copies, degraded) = ("ringmaster_cachecluster_copies{", r#"type="Degraded""#);
+    let copies = "ringmaster_cachecluster_copies{";
+    let degraded = r#"type="Degraded""#;
     let observed = |value| format!(r#"observed{{namespace="shop",cachecluster="sessions"}} {value}"#);
     assert!(has(copies) && has(degraded) && has(&observed(1)));
     api.refuse(Method::GET, "pods");

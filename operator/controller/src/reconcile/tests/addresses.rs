@@ -35,7 +35,8 @@ async fn present(context: &Context) -> ObjectList<Service> {
 async fn reconcile(context: &Context, addresses: &Addresses) {
     let cluster = read(&context.client, "shop", "sessions").await.unwrap().unwrap();
     let spec = Spec::of(&cluster, "ringmaster-node:1").unwrap();
-    let (wanted, present) = (build::addresses(&spec, addresses), present(context).await.items);
+    let wanted = build::addresses(&spec, addresses);
+    let present = present(context).await.items;
     let mut refusals = Refusals::default();
     delete_unwanted(&context.client, &spec.uid, &wanted, &present, &mut refusals).await;
     guards::reconcile(&context.client, &spec.uid, &wanted, &present, &mut refusals).await;

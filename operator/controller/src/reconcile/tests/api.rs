@@ -141,7 +141,8 @@ async fn answer(State(api): State<FakeApi>, request: Request<Body>) -> Response 
     let (parts, body) = request.into_parts();
     let body = to_bytes(body, 1 << 20).await.unwrap();
     let body: Value = serde_json::from_slice(&body).unwrap_or_default();
-    let (path, query) = (parts.uri.path().to_owned(), parts.uri.query().unwrap_or_default().to_owned());
+    let path = parts.uri.path().to_owned();
+    let query = parts.uri.query().unwrap_or_default().to_owned();
     if query.split('&').any(|part| part == "watch=true") {
         return watch_stream(api, path, query).into_response();
     }
@@ -165,7 +166,9 @@ async fn answer(State(api): State<FakeApi>, request: Request<Body>) -> Response 
 fn watch_stream(api: FakeApi, path: String, query: String) -> Body {
     let since = query.split('&').find_map(|part| part.strip_prefix("resourceVersion=")?.parse().ok()).unwrap_or(0);
     let lines = futures::stream::unfold(0, move |mut from| {
-        let (api, selector, path) = (api.clone(), Selector::of(&query), path.clone());
+        let api = api.clone();
+        let selector = Selector::of(&query);
+        let path = path.clone();
         async move {
             let changes = api.changes(&mut from).await.into_iter();
             let seen = changes.filter(|it| it.version > since && is_in(&it.path, &path) && selector.fits(&it.object));

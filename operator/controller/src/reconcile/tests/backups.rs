@@ -35,7 +35,8 @@ async fn reconcile_backups(context: &Context, restoring: Option<u32>) -> (Observ
     let mut ring: Ring = serde_json::from_str(include_str!("../../../../../ring/tests/golden/ring-0.1.json")).unwrap();
     (ring.feature_level, ring.settings.restoring) = (FeatureLevel::SUPPORTED, restoring);
     observed.ring = Some(ring);
-    let (present, mut outcome) = (backups::observe(context, &mut observed).await, ActOutcome::default());
+    let present = backups::observe(context, &mut observed).await;
+    let mut outcome = ActOutcome::default();
     backups::reconcile(context, (&observed, &plan(&observed, Timestamp::now())), present, &mut outcome).await;
     (observed, outcome)
 }
@@ -201,7 +202,8 @@ async fn the_metrics_show_when_a_scheduled_backup_is_overdue() {
         });
         api.refuse(Method::GET, "cachebackups");
         reconcile_once(&context).await;
-        let (metrics, due) = (context.metrics.text().unwrap(), due.parse::<Timestamp>().unwrap().as_second());
+        let metrics = context.metrics.text().unwrap();
+        let due = due.parse::<Timestamp>().unwrap().as_second();
         let line = format!("backup_due_timestamp_seconds{{namespace=\"shop\",cachecluster=\"sessions\"}} {due}\n");
         assert!(metrics.contains(&line), "{metrics}");
     }

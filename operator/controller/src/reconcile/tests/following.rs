@@ -22,7 +22,8 @@ async fn reconcile_at(context: &Context, stage: FollowStage) -> Observed {
     let (mut observed, _) = observe(client, members, nodes, passwords, cluster, defaults.clone()).await.unwrap();
     let mut ring: Ring = serde_json::from_str(include_str!("../../../../../ring/tests/golden/ring-0.1.json")).unwrap();
     ring.settings.restoring = (!stage.is_serving()).then_some(1);
-    let (url, wanted) = ("redis://old".to_owned(), FollowRequests::default());
+    let url = "redis://old".to_owned();
+    let wanted = FollowRequests::default();
     ring.settings.following = Some(Box::new(FollowSettings { url, stage, wanted }));
     observed.ring = Some(ring);
     backups::observe(context, &mut observed).await.unwrap();
@@ -52,7 +53,8 @@ async fn an_evicted_bridge_gets_a_new_job_but_not_in_a_loop() {
     let (api, context) = following_cluster().await;
     let job = restore_job(&reconcile_at(&context, FollowStage::Forwarding).await, &context.jobs).unwrap().unwrap();
     let path = format!("{JOBS}/{}", job.metadata.name.unwrap());
-    let (old, new) = (Timestamp::UNIX_EPOCH.to_string(), "2999-01-01T00:00:00Z");
+    let old = Timestamp::UNIX_EPOCH.to_string();
+    let new = "2999-01-01T00:00:00Z";
     for (created, active, expected) in [(new, 0, ""), (&old, 1, ""), (&old, 0, "DELETE POST")] {
         api.change(&path, |job| {
             job["metadata"]["creationTimestamp"] = json!(created);

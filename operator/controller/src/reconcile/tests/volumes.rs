@@ -110,9 +110,12 @@ async fn a_pvc_from_an_earlier_release_is_protected_from_argo_cd_once() {
 async fn objects_from_an_earlier_release_are_excluded_from_velero_once_and_a_refusal_blocks_nothing() {
     const LABEL: &str = "velero.io/exclude-from-backup";
     let (api, context) = with_pvc(json!({"type": "Volume"})).await;
-    let (set, pvc, opted_in) = (format!("{SETS}/sessions-1"), format!("{PVCS}/{NAME}"), format!("{SETS}/sessions-2"));
+    let set = format!("{SETS}/sessions-1");
+    let pvc = format!("{PVCS}/{NAME}");
+    let opted_in = format!("{SETS}/sessions-2");
     reconcile_once(&context).await;
-    let (spec, degraded) = (api.object(&set)["spec"].clone(), condition(&api, "Degraded"));
+    let spec = api.object(&set)["spec"].clone();
+    let degraded = condition(&api, "Degraded");
     for path in [&set, &pvc] {
         api.change(path, |object| drop(object["metadata"]["labels"].as_object_mut().unwrap().remove(LABEL)));
     }

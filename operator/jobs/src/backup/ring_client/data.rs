@@ -145,7 +145,8 @@ mod tests {
         tokio::spawn(async move { axum::serve(listener, axum::Router::new().fallback(answer)).await });
         let wanted = SnapshotSpec { shard: ringmaster_ring::ShardId(0), slots: Vec::new() };
         let client = RingClient::new(ringmaster_ring::ClusterUuid(1), "token", Vec::new(), false);
-        let (mut snapshot, mut all) = (client.snapshot(&endpoint, &wanted).await.unwrap(), Vec::new());
+        let mut snapshot = client.snapshot(&endpoint, &wanted).await.unwrap();
+        let mut all = Vec::new();
         while let Some(bytes) = snapshot.next().await.map_err(|error| error.to_string())? {
             all.extend(bytes);
         }

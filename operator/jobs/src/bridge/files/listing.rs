@@ -60,7 +60,8 @@ fn list_local(root: &Path) -> Result<(Vec<File>, Vec<String>), Failure> {
         let listed = folder.read_dir().and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
         listed.map_err(|error| unreadable(folder, &error))
     };
-    let (mut paths, mut others) = (Vec::new(), Vec::new());
+    let mut paths = Vec::new();
+    let mut others = Vec::new();
     for path in if root.is_dir() { entries(root)? } else { vec![root.to_owned()] } {
         match path.display().to_string() {
             _ if !path.is_dir() => paths.push(path),

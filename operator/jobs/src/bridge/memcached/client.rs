@@ -77,7 +77,8 @@ impl Client {
 
     /// Starts listing the server's keys. Returns the first one, percent-encoded.
     pub(super) async fn begin_listing(&mut self) -> Result<Option<Vec<u8>>, SourceError> {
-        let (started, mut scope) = (Instant::now(), "hash");
+        let started = Instant::now();
+        let mut scope = "hash";
         loop {
             match self.call(format!("lru_crawler metadump {scope}\r\n").as_bytes()).await? {
                 // Older servers can only scan their LRU lists, and so miss items that move during the scan.

@@ -112,7 +112,8 @@ impl PsyncConnection {
             // resharding. The reply is skipped, because Valkey disconnects a replica that causes one.
             self.send(&[&["CLIENT", "REPLY", "SKIP"], &["REPLCONF", "version", "7.2.0"]]).await?;
         }
-        let (mut received_at, mut ack_at) = (Instant::now(), Instant::now());
+        let mut received_at = Instant::now();
+        let mut ack_at = Instant::now();
         while received_at.elapsed() < IDLE_TIMEOUT {
             if !self.buffer.is_empty() {
                 spool.write(self.buffer.split().freeze()).await?;
@@ -217,13 +218,15 @@ mod tests {
 
     #[tokio::test]
     async fn both_framings_arrive_whole_through_a_small_spool_and_garbage_does_not_panic() {
-        let (mut rng, mark) = (StdRng::seed_from_u64(1), "m".repeat(MARK_BYTES));
+        let mut rng = StdRng::seed_from_u64(1);
+        let mark = "m".repeat(MARK_BYTES);
         for _ in 0..40 {
             let file: Vec<u8> = (0..rng.gen_range(1..200)).map(|_| rng.gen_range(0..b'm')).collect();
             let by_length = (format!("${}\r\n", file.len()), "", "*1\r\n$4\r\nPING\r\n");
             for (head, tail, commands) in [by_length, (format!("$EOF:{mark}\r\n"), &mark, "")] {
                 let head = format!("+OK\r\n-ERR unknown\r\n+OK\r\n\n+FULLRESYNC id 7\r\n\n\n{head}");
-                let (mut sent, step) = ([head.as_bytes(), &file, tail.as_bytes()].concat(), rng.gen_range(1..99));
+                let mut sent = [head.as_bytes(), &file, tail.as_bytes()].concat();
+                let step = rng.gen_range(1..99);
                 assert!(receive(sent[..rng.gen_range(0..sent.len())].to_vec(), step).await.is_err());
                 sent.extend(commands.bytes());
                 assert_eq!(receive(sent.clone(), step).await.unwrap(), [file.clone(), commands.into()]);

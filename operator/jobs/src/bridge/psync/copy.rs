@@ -41,9 +41,11 @@ pub(super) async fn load(
     file: &Spool,
     sinks: &mut [Sink],
 ) -> Result<(), Failure> {
-    let (bridge, overwrite) = (&stream.follower.bridge, prepare_overwrite(stream, server, sinks).await?);
+    let bridge = &stream.follower.bridge;
+    let overwrite = prepare_overwrite(stream, server, sinks).await?;
     let pieces = Pieces::new(sinks.iter().map(|sink| (sink.shard, &sink.position.slots[..])));
-    let (mut queues, mut writers) = (BTreeMap::new(), Vec::new());
+    let mut queues = BTreeMap::new();
+    let mut writers = Vec::new();
     for sink in sinks {
         let (sender, receiver) = mpsc::channel(1);
         queues.insert(sink.shard, sender);
@@ -58,7 +60,8 @@ pub(super) async fn load(
         }
         Ok(())
     };
-    let (bridge, input) = (Arc::clone(bridge), ChunkReader { chunks, current: io::Cursor::default() });
+    let bridge = Arc::clone(bridge);
+    let input = ChunkReader { chunks, current: io::Cursor::default() };
     let reader = tokio::task::spawn_blocking(move || read(&bridge, input, pieces, overwrite.as_deref(), &queues));
     tokio::try_join!(feed, async { reader.await.map_err(super::task_failure)? }, try_join_all(writers)).map(drop)
 }
@@ -68,7 +71,8 @@ async fn prepare_overwrite(
     copied: &Info,
     sinks: &[Sink],
 ) -> Result<Option<Arc<Overwrite>>, Failure> {
-    let (Follower { bridge, source, .. }, address) = (&*stream.follower, &stream.shard.primary);
+    let Follower { bridge, source, .. } = &*stream.follower;
+    let address = &stream.shard.primary;
     if !Overwrite::is_needed(bridge, sinks) {
         return Ok(None);
     }

@@ -22,9 +22,11 @@ impl Replay {
     /// Starts a replay on top of the data that the shards already have.
     pub(in crate::bridge) async fn begin(bridge: &Arc<Bridge>) -> Result<Self, Failure> {
         // A random offset ensures that a delayed piece from an earlier attempt does not match.
-        let (mut sinks, offset) = (Sink::open_all(bridge, &[SlotRange::ALL]).await?, rand::random::<u64>() >> 1);
+        let mut sinks = Sink::open_all(bridge, &[SlotRange::ALL]).await?;
+        let offset = rand::random::<u64>() >> 1;
         for sink in &mut sinks {
-            let (slots, state) = (sink.position.slots.clone(), SourceState::Copying);
+            let slots = sink.position.slots.clone();
+            let state = SourceState::Copying;
             sink.reset_to(FollowSteps::default(), SourcePosition { slots, state, offset, ..Default::default() })
                 .await?;
         }

@@ -87,7 +87,8 @@ impl CopyBackoff {
 
 impl ReplicationStream {
     pub(super) fn new(follower: Arc<Follower>, topology: &SourceTopology, shard: SourceShard) -> Self {
-        let (is_cluster, spool_bytes) = (topology.is_cluster, SPOOL_BYTES / topology.shards.len().max(1));
+        let is_cluster = topology.is_cluster;
+        let spool_bytes = SPOOL_BYTES / topology.shards.len().max(1);
         Self { follower, shard, is_cluster, spool_bytes, status: watch::Sender::default(), control: Mutex::default() }
     }
 
@@ -151,7 +152,8 @@ impl ReplicationStream {
         let bridge = &self.follower.bridge;
         let (mut connection, mut sinks, full_copy) = self.connect(backoff).await?;
         let spool = || Spool::new(&bridge.task.spool_dir, self.spool_bytes);
-        let (file, commands) = (spool()?, spool()?);
+        let file = spool()?;
+        let commands = spool()?;
         let receive = async {
             if full_copy.is_some() {
                 connection.receive_file(&file).await?;
@@ -178,7 +180,8 @@ impl ReplicationStream {
         &self,
         backoff: &mut CopyBackoff,
     ) -> Result<(PsyncConnection, Vec<Sink>, Option<(Info, u64)>), Failure> {
-        let (Follower { bridge, source, .. }, address) = (&*self.follower, &self.shard.primary);
+        let Follower { bridge, source, .. } = &*self.follower;
+        let address = &self.shard.primary;
         let server = source_loss::primary_info(source, address).await?;
         check_version(address, &server)?;
         let mut sinks = Sink::open_all(bridge, &self.shard.slots).await?;
@@ -196,10 +199,8 @@ impl ReplicationStream {
         if lowest.is_none() {
             self.prepare_copy(&sinks).await?;
         }
-        let (mut connection, replication_id) = (
-            PsyncConnection::new(address, source.open(address).await?),
-            server.text("master_replid").unwrap_or_default().to_owned(),
-        );
+        let mut connection = PsyncConnection::new(address, source.open(address).await?);
+        let replication_id = server.text("master_replid").unwrap_or_default().to_owned();
         backoff.was_requested = lowest.is_none();
         let reply = connection.start(lowest.map(|offset| (&replication_id[..], offset))).await?;
         let changed =

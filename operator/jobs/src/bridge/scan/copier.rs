@@ -57,7 +57,8 @@ impl Copier {
             let subscription = probe::subscribe(bridge, source, &server, shard).await?;
             change_feed = Some((subscription, Counters::new(bridge, &server.info().await?)));
         }
-        let (bridge, cursor) = (Arc::clone(bridge), server.begin_scan().await?);
+        let bridge = Arc::clone(bridge);
+        let cursor = server.begin_scan().await?;
         let (stale, streams_with_groups, large_keys, warned_keys) = Default::default();
         Ok(Self { bridge, server, writer, cursor, change_feed, stale, streams_with_groups, large_keys, warned_keys })
     }
@@ -136,7 +137,8 @@ impl Copier {
     /// Copies the keys, and returns the total size of their dumps.
     async fn copy(&mut self, keys: &[KeyName], is_atomic: bool) -> Result<u64, Failure> {
         let (limits, sizes) = self.wait_for_memory(keys).await?;
-        let (mut bytes, mut estimates) = (0, sizes.iter());
+        let mut bytes = 0;
+        let mut estimates = sizes.iter();
         for batch in limits.batches(keys, &sizes) {
             let dumps: Vec<_> = batch.iter().cloned().zip(self.server.dump(batch).await?).collect();
             for ((key, dump), estimate) in dumps.iter().zip(&mut estimates) {
@@ -156,7 +158,8 @@ impl Copier {
     /// Waits until the source can dump the largest of these keys without evicting others. Returns the source's limits
     /// and the keys' sizes.
     async fn wait_for_memory(&self, keys: &[KeyName]) -> Result<(DumpLimits, Vec<u64>), Failure> {
-        let (mut problem, loss) = (ProblemGuard::new(&self.bridge), Loss::SourceFull);
+        let mut problem = ProblemGuard::new(&self.bridge);
+        let loss = Loss::SourceFull;
         loop {
             let sizes = self.server.sizes(keys).await?;
             let limits = self.server.dump_limits(&sizes).await?;

@@ -75,7 +75,8 @@ impl Counters {
     /// Fails if the copy must start over. `received.start` is the number of notifications that had arrived before
     /// `info` was requested. `received.end` includes at least all that were sent before `info`.
     pub(super) fn update(&mut self, info: &Info, received: Range<u64>) -> Result<(), Failure> {
-        let (last, now) = (self.last, Sample::of(info));
+        let last = self.last;
+        let now = Sample::of(info);
         if info.text("role") == Some("slave") || info.is_ringmaster() && info.text("run_id") != self.run_id.as_deref() {
             return Err(Failure::new("SourceChanged", "the source has failed over, so the copy starts over"));
         }

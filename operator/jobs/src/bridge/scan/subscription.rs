@@ -60,7 +60,8 @@ impl Subscription {
             return timeout(REPLY_TIMEOUT, self.sink.ping::<()>()).await.ok().and_then(Result::ok).ok_or_else(broken);
         }
         // A Ringmaster's notifications pass through other threads and members, so a reply to PING could overtake them.
-        let (token, started) = (format!("{:x}", rand::random::<u128>()), Instant::now());
+        let token = format!("{:x}", rand::random::<u128>());
+        let started = Instant::now();
         lock_drained(&self.inbox).barrier = (token.clone(), 0);
         let primaries = server.barrier(Some(&token)).await?.number("primaries").ok_or_else(broken)?;
         while lock_drained(&self.inbox).barrier.1 < primaries {
@@ -143,7 +144,8 @@ impl<'a> Notification<'a> {
     pub(super) fn parse(channel: &'a [u8], payload: &'a [u8]) -> Option<Self> {
         let mut parts = channel.splitn(2, |byte| *byte == b':');
         let (kind, db) = str::from_utf8(parts.next()?).ok()?.strip_suffix("__")?.split_once('@')?;
-        let (db, rest) = (db.parse().ok()?, parts.next()?);
+        let db = db.parse().ok()?;
+        let rest = parts.next()?;
         match kind {
             "__keyevent" => Some(Self { db, key: payload, event: rest }),
             "__keyspace" => Some(Self { db, key: rest, event: payload }),
@@ -165,7 +167,8 @@ mod tests {
 
     #[test]
     fn both_kinds_of_channel_name_any_key() {
-        let (channel, key) = (b"__keyspace@12__:a:\xff__:", b"a:\xff__:");
+        let channel = b"__keyspace@12__:a:\xff__:";
+        let key = b"a:\xff__:";
         let expected = Some(Notification { db: 12, key, event: b"set" });
         assert_eq!(Notification::parse(channel, b"set"), expected);
         assert_eq!(Notification::parse(b"__keyevent@12__:set", key), expected);

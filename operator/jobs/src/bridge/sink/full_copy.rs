@@ -116,7 +116,9 @@ impl Sink {
                 break;
             }
         }
-        let (pending, was_complete, sweep) = (Default::default(), self.position.db == COMPLETE, Sweep::of(&to.slots));
+        let pending = Default::default();
+        let was_complete = self.position.db == COMPLETE;
+        let sweep = Sweep::of(&to.slots);
         self.overwriting = Some(Overwriting { shared, pending, was_complete, has_made_room: false, sweep });
         Ok(())
     }
@@ -204,11 +206,13 @@ impl Sink {
 
     async fn sweep_page(&mut self, sweep: &mut Sweep, which: Unseen) -> Result<bool, Failure> {
         let Some((shared, cursor)) = self.overwrite().zip(sweep.cursors.pop()) else { return Ok(false) };
-        let (bridge, shard) = (&*self.bridge, self.shard);
+        let bridge = &*self.bridge;
+        let shard = self.shard;
         let fetch_page = |_| async { bridge.client.query(&bridge.ring(), shard, Query::Keys(cursor)).await };
         let KeyPage { keys, next } = with_retries(fetch_page).await?;
         sweep.cursors.extend(next);
-        let (reader, mut loaded) = (Arc::clone(&shared), std::mem::take(&mut sweep.loaded));
+        let reader = Arc::clone(&shared);
+        let mut loaded = std::mem::take(&mut sweep.loaded);
         let mut unseen: Vec<KeyName>;
         (unseen, sweep.loaded) = blocking(move || Ok((reader.seen.unseen(keys, &mut loaded)?, loaded))).await?;
         if which == Unseen::Absent {
@@ -219,7 +223,8 @@ impl Sink {
             unseen = absent.map(|(key, _)| key).collect();
         }
         if !unseen.is_empty() {
-            let (mut pieces, mut steps) = (new_pieces(std::slice::from_ref(self)), FollowSteps::default());
+            let mut pieces = new_pieces(std::slice::from_ref(self));
+            let mut steps = FollowSteps::default();
             unseen.iter().try_for_each(|key| pieces.delete(key.db, &key.name))?;
             pieces.take_all().iter().for_each(|(_, piece)| steps.push_effects(piece));
             self.force(steps, self.position.db).await?;

@@ -83,7 +83,8 @@ impl SeenKeys {
     fn load(&self, slot: Slot) -> io::Result<Vec<Hash>> {
         let index = self.index();
         let Some(Blocks { offsets, unfinished }) = index.slots.get(&slot) else { return Ok(Vec::new()) };
-        let (mut hashes, mut block) = (unfinished.as_chunks().0.to_vec(), [0; BLOCK_BYTES]);
+        let mut hashes = unfinished.as_chunks().0.to_vec();
+        let mut block = [0; BLOCK_BYTES];
         hashes.reserve_exact(offsets.len() * BLOCK_BYTES / size_of::<Hash>());
         for offset in offsets {
             self.file.read_exact_at(&mut block, *offset)?;

@@ -87,7 +87,8 @@ impl Verifier<'_> {
 
     async fn round(&self, server: &Server, keys: &[KeyName]) -> Result<Vec<Outcome>, Failure> {
         // A primary that was promoted after the barrier may lack data, so only the primaries of this ring may answer.
-        let (ring, now) = (self.bridge.ring(), now());
+        let ring = self.bridge.ring();
+        let now = now();
         let sizes = server.sizes(keys).await?;
         let before = fingerprints(server, server.dump_limits(&sizes).await?.batches(keys, &sizes), now).await?;
         self.catch_up().await?;

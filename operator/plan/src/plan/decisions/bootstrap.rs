@@ -109,7 +109,8 @@ fn form_ring(view: &View<'_>, identity: &Identity, draft: &mut Draft) {
         return draft.block(MEMBERS_TOO_OLD, message);
     }
     let since = answers.keys().filter_map(|id| view.without_ring_since(*id)).min();
-    let (waited_s, wait_s) = (since.map_or(0, |since| view.seconds_since(since)), lease_wait_s(view, identity));
+    let waited_s = since.map_or(0, |since| view.seconds_since(since));
+    let wait_s = lease_wait_s(view, identity);
     match record {
         None => {
             let Some((founder, status)) = answers.first_key_value() else { return };
@@ -378,7 +379,8 @@ pub(crate) fn start_over(view: &View<'_>, draft: &mut Draft) {
 /// unknown whether that ring was ever formed, so the next generation uses new serials.
 fn succeed_lost_generation(view: &View<'_>, lost: &Identity, draft: &mut Draft) {
     if let Some(member) = disks::with_data(view).next() {
-        let (name, recover) = (view.name(member), loss::recover_hint(view));
+        let name = view.name(member);
+        let recover = loss::recover_hint(view);
         let message = format!(
             "a majority of the ring's voters lost their disks, but the disk of {name} still has data, so the operator deletes nothing. {recover}"
         );

@@ -12,7 +12,8 @@ use crate::plan::facts::{disks, image, reasons, stale, startup};
 pub(crate) fn reconcile(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
     for group in view.groups() {
         report_out_of_sync(view, ring, group, draft);
-        let (present, wanted) = (view.regular_members(ring, group).count(), view.desired_count(group));
+        let present = view.regular_members(ring, group).count();
+        let wanted = view.desired_count(group);
         if present < wanted {
             for _ in present..wanted {
                 add(view, ring, group, draft);

@@ -157,7 +157,8 @@ impl Draft {
     pub(crate) fn cannot_start(&mut self, name: String, problem: PodProblem) {
         let known = self.start_failures.iter().position(|it| it.problem == problem);
         let index = known.unwrap_or_else(|| {
-            let (reason, message) = (problem.reason.clone(), String::new());
+            let reason = problem.reason.clone();
+            let message = String::new();
             self.start_failures.push(StartFailure { problem, members: Vec::new(), blocker: self.blockers.len() });
             self.blockers.push(Blocker { reason, message });
             self.start_failures.len() - 1

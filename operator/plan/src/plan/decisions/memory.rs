@@ -46,7 +46,8 @@ pub(super) fn is_exceeded(view: &View<'_>, shard: Option<ShardId>, draft: &mut D
     let Some(shard) = shard else { return false };
     let used = used_bytes(view, Some(shard));
     let exceeds = exceeds(used, view.spec.memory_max);
-    let (used, max) = (used.round_up_to_mebibytes(), view.spec.memory_max);
+    let used = used.round_up_to_mebibytes();
+    let max = view.spec.memory_max;
     let has_tier = view.observed.statuses.values().any(|status| status.shard == Some(shard) && tier(status).is_some());
     if exceeds && has_tier {
         draft.block(

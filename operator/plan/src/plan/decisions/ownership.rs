@@ -8,7 +8,8 @@ use crate::plan::facts::volumes;
 
 pub(crate) fn restore(view: &View<'_>, draft: &mut Draft) {
     for (&id, workload) in &view.observed.workloads {
-        let (name, member) = (view.name(id), view.ring.and_then(|ring| ring.members.get(&id)));
+        let name = view.name(id);
+        let member = view.ring.and_then(|ring| ring.members.get(&id));
         match (&workload.set, &workload.pod) {
             (Some(set), _) if set.is_scaled && !set.deleting && member.is_none_or(|member| member.is_active()) => {
                 let why = format!(

@@ -15,7 +15,8 @@ pub(super) fn create_member(view: &View<'_>, ring: &Ring, new: NewMember, why: S
     let Some(priority_class) = outranked_class(view, ring, &new.spec(view.spec).pod.priority_class_name) else {
         return draft.step(Step::CreateMember(new), why);
     };
-    let (checks, id) = (&view.observed.environment.room_checks, new.member);
+    let checks = &view.observed.environment.room_checks;
+    let id = new.member;
     let is_active = |id: &MemberId| ring.members.get(id).is_some_and(|member| member.is_active());
     let seeks_room = |other: &MemberId| match view.has_stateful_set(*other) {
         // A pod that is unschedulable despite its priority does not compete for room.

@@ -89,7 +89,8 @@ pub fn recover(
     if ring.generation > identity.generation {
         return Ok(finish(&view, ring, identity));
     }
-    let (silent, all) = (view.silent_voters(ring).len(), ring.voters.len());
+    let silent = view.silent_voters(ring).len();
+    let all = ring.voters.len();
     if silent * 2 < all {
         let answering = all.saturating_sub(silent);
         return Err(format!(
@@ -230,7 +231,8 @@ fn check_others_are_gone(view: &View<'_>) -> Result<(), String> {
         if is_new || node.taints.iter().any(|taint| taint.key == OUT_OF_SERVICE) {
             continue;
         }
-        let (member, namespace) = (view.name(*id), &view.spec.namespace);
+        let member = view.name(*id);
+        let namespace = &view.spec.namespace;
         let hint = match node.ready {
             true => format!("kubectl delete pod -n {namespace} {} --force", names::pod(&view.spec.name, *id)),
             false => format!("kubectl delete node {name}"),
@@ -242,7 +244,8 @@ fn check_others_are_gone(view: &View<'_>) -> Result<(), String> {
     // A volume can bring back a vote and data even if its pod is gone.
     for id in view.observed.volumes.keys().filter(|id| view.status(**id).is_none()) {
         for claim in volumes::live_pvcs(view, *id).filter(|claim| claim.capacity.is_some()) {
-            let (member, namespace) = (view.name(*id), &view.spec.namespace);
+            let member = view.name(*id);
+            let namespace = &view.spec.namespace;
             let _ = write!(doubts, "\n  {member} with its volume: `kubectl delete pvc -n {namespace} {}`", claim.name);
         }
     }
@@ -275,7 +278,8 @@ fn outcome(
                 .is_some_and(|left| Some(left.former_boot) == member.boot() || left.presence.voter == **voter)
         })
     };
-    let (left, all) = (ring.voters.iter().filter(is_left).count(), ring.voters.len());
+    let left = ring.voters.iter().filter(is_left).count();
+    let all = ring.voters.len();
     let gone = all.saturating_sub(left);
     let mut text = format!("{gone} of {all} voters of the ring are gone. Generation {generation}:\n");
     let was_in_sync = |shard: &ShardId| {

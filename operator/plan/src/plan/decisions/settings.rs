@@ -29,7 +29,8 @@ fn reconcile_config(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
         users::report_missing_feature(ring, Feature::DeniedCommands, "config.denied-commands", draft);
     }
     if view.observed.environment.is_valid("spec.config") && !ring.config.is_unchanged_by(Author::Resource, settings) {
-        let (if_version, author) = (ring.config.version, Author::Resource);
+        let if_version = ring.config.version;
+        let author = Author::Resource;
         let change = ConfigChange { if_version, author, settings: settings.clone() };
         let why = format!("Applying spec.config of {}.", view.spec.name);
         draft.step(Step::Propose(Command::Config(change)), why);

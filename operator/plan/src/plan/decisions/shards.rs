@@ -24,7 +24,8 @@ use balance::Balance;
 use capacity::{Capacity, EvictionScope, Shortage, room_without_eviction};
 
 pub(crate) fn reconcile(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
-    let (all, staying) = (all(ring), staying(view.spec, ring));
+    let all = all(ring);
+    let staying = staying(view.spec, ring);
     add(view, ring, &all, draft);
     found_shards(view, ring, &staying, draft);
     move_slots(view, ring, &staying, draft);
@@ -98,7 +99,9 @@ fn move_slots(view: &View<'_>, ring: &Ring, staying: &BTreeSet<ShardId>, draft: 
     // A stuck migration harms its target, and new shards may never start, so abort it without waiting for them.
     for &Migration { slots, from, to } in &moving {
         let Some(member) = disks::copy_with_failure(view, ring, to) else { continue };
-        let (first, last, name) = (slots.first, slots.last, view.name(member));
+        let first = slots.first;
+        let last = slots.last;
+        let name = view.name(member);
         let why = format!(
             "Aborting the migration of slots {first} to {last}: they stay in shard {from} until the disk of {name} works."
         );
@@ -186,7 +189,8 @@ fn report_shortage(view: &View<'_>, shortage: &Shortage, draft: &mut Draft) {
     let of_shard = view.observed.statuses.values().filter(|status| status.shard == Some(shortage.shard));
     let is_exhausted = shortage.is_tier_exhausted || of_shard.filter_map(tier).any(|tier| tier.is_exhausted);
     let max = if is_exhausted { view.spec.memory_max } else { view.spec.data_max() };
-    let (wanted, room) = (view.spec.shards, room_without_eviction(max));
+    let wanted = view.spec.shards;
+    let room = room_without_eviction(max);
     // Some members may still have an older spec with less capacity or a stricter eviction policy.
     if shortage.expected <= room || EvictionScope::from(view.spec.policy) > shortage.evicts {
         draft.activities.push(format!("waiting for members to be replaced, because {shortage}"));

@@ -31,7 +31,9 @@ pub(crate) fn reconcile(view: &View<'_>, ring: &Ring, draft: &mut Draft) {
             draft.warn("PasswordMissing", format!("the password of the user {name} cannot be updated: {missing}"));
         }
     }
-    let (if_version, author, deleted) = (ring.users.version, Author::Resource, BTreeSet::new());
+    let if_version = ring.users.version;
+    let author = Author::Resource;
+    let deleted = BTreeSet::new();
     let change = UsersChange { if_version, author, users: desired_users(view, ring, passwords), deleted };
     if !ring.users.is_unchanged_by(&change) {
         let why = format!("Updating the users of {} from its spec and its Secrets.", view.spec.name);

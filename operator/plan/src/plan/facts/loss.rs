@@ -69,7 +69,8 @@ pub(crate) fn is_ring_overdue(view: &View<'_>, id: MemberId) -> bool {
 
 /// The end of a message that tells the user how to recover the cluster.
 pub(crate) fn recover_hint(view: &View<'_>) -> String {
-    let (name, namespace) = (&view.spec.name, &view.spec.namespace);
+    let name = &view.spec.name;
+    let namespace = &view.spec.namespace;
     format!(
         "`kubectl exec -n ringmaster-system deploy/ringmaster -- /ringmaster recover {name} -n {namespace}` shows what is left, and recovers the cluster from it"
     )
@@ -77,7 +78,9 @@ pub(crate) fn recover_hint(view: &View<'_>) -> String {
 
 /// The end of a message that tells the user how to discard all data and start again.
 pub(crate) fn start_empty_hint(view: &View<'_>) -> String {
-    let (namespace, label, uid) = (&view.spec.namespace, names::LABEL_CLUSTER, &view.spec.uid);
+    let namespace = &view.spec.namespace;
+    let label = names::LABEL_CLUSTER;
+    let uid = &view.spec.uid;
     let kinds = if view.observed.volumes.is_empty() { "pods" } else { "pvc,pods" };
     format!(
         "`kubectl delete {kinds} -n {namespace} -l {label}={uid} --force` discards all data and starts a new, empty ring"

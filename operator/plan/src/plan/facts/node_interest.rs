@@ -19,7 +19,8 @@ pub struct NodeInterest {
 
 impl NodeInterest {
     pub(crate) fn of(view: &View<'_>) -> Self {
-        let (pods, rules) = (view.observed.workloads.keys(), view.spec.placement.clone());
+        let pods = view.observed.workloads.keys();
+        let rules = view.spec.placement.clone();
         let occupied: BTreeSet<String> = pods.clone().filter_map(|id| view.node_name(*id)).map(str::to_owned).collect();
         let better_outside = view.ring.and_then(|ring| {
             let members = ring.members.iter();

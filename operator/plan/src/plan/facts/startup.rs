@@ -100,7 +100,8 @@ fn unreadable_password(view: &View<'_>, workload: &Workload) -> Option<PodProble
 
 /// What is wrong with the Secret that `auth.passwordSecret` names.
 pub(crate) fn password_problem(view: &View<'_>) -> Option<PodProblem> {
-    let (problem, wanted) = (view.observed.environment.password.as_ref()?, view.spec.password.as_ref()?);
+    let problem = view.observed.environment.password.as_ref()?;
+    let wanted = view.spec.password.as_ref()?;
     let message = users::describe_problem(problem, wanted, &view.spec.namespace, "auth.passwordSecret");
     Some(PodProblem { reason: "PasswordMissing".to_owned(), message })
 }
@@ -108,7 +109,8 @@ pub(crate) fn password_problem(view: &View<'_>) -> Option<PodProblem> {
 /// The retired member, and its node, that an unschedulable member is waiting for. Anti-affinity keeps a second copy of
 /// the shard off that node, which the scheduler reports as a lack of nodes.
 fn awaited_node<'a>(view: &View<'a>, id: MemberId) -> Option<(MemberId, &'a str)> {
-    let (ring, set) = (view.ring?, view.stateful_set(id)?);
+    let ring = view.ring?;
+    let set = view.stateful_set(id)?;
     let is_refused = view.pod(id).is_some_and(|pod| pod.node.is_none() && pod.problem.is_some());
     let shard = ring.members.get(&id)?.shard.filter(|_| is_refused && set.own_node_required)?;
     let retired = ring.members.iter().filter(|(_, member)| !member.is_active() && member.shard == Some(shard));
@@ -119,7 +121,8 @@ fn awaited_node<'a>(view: &View<'a>, id: MemberId) -> Option<(MemberId, &'a str)
 
 /// The problem of a running process that the ring rejects because its version is too old.
 fn version_problem(view: &View<'_>, id: MemberId) -> Option<PodProblem> {
-    let (level, needed) = (view.refused_level(id)?, view.ring?.feature_level);
+    let level = view.refused_level(id)?;
+    let needed = view.ring?.feature_level;
     let image = view.image(id).unwrap_or_else(|| "its image".to_owned());
     Some(PodProblem {
         reason: "ImageTooOld".to_owned(),

@@ -276,7 +276,8 @@ impl<'a> View<'a> {
     /// serving, it is the replica's position plus the MiB synced. For a witness that lags behind the ring, or a retired
     /// member that does not know of its retirement yet, it is the member's ring epoch.
     pub(crate) fn received(&self, ring: &Ring, id: MemberId) -> Option<i64> {
-        let (member, status) = (ring.members.get(&id)?, self.status(id)?);
+        let member = ring.members.get(&id)?;
+        let status = self.status(id)?;
         let ring_epoch = || status.ring_epoch.map_or(0, |epoch| i64::try_from(epoch.0).unwrap_or(i64::MAX));
         if !member.is_active() {
             let knows_it = matches!(status.role, Role::Retired | Role::Idle);

@@ -40,10 +40,12 @@ pub(crate) fn fitting_spec(view: &View<'_>, id: MemberId) -> Option<Box<Spec>> {
 
 /// Why a member's PVC is not bound. The scheduler reports only that it is unbound.
 pub(super) fn unbound(view: &View<'_>, id: MemberId) -> Option<PodProblem> {
-    let (pod, set) = (view.pod(id).filter(|pod| pod.node.is_none())?, view.stateful_set(id)?);
+    let pod = view.pod(id).filter(|pod| pod.node.is_none())?;
+    let set = view.stateful_set(id)?;
     let pvcs = live_pvcs(view, id).filter(|pvc| pvc.capacity.is_none());
     let pvc = pvcs.max_by_key(|pvc| pvc.bind_error.is_some())?;
-    let (field, namespace) = (pvc.part.field(), &view.spec.namespace);
+    let field = pvc.part.field();
+    let namespace = &view.spec.namespace;
     let lacks_class = |words: &str| {
         words.contains("no storage class is set") || words.contains("storageclass") && words.contains("not found")
     };
@@ -70,8 +72,12 @@ pub(super) fn unbound(view: &View<'_>, id: MemberId) -> Option<PodProblem> {
 
 /// Names the volumes that earlier clusters with this name have left, and what can be done with them.
 pub(crate) fn retained(view: &View<'_>) -> Option<String> {
-    let (found, spec) = (&view.observed.environment.retained_volumes, view.spec);
-    let (name, namespace, label, uid) = (&spec.name, &spec.namespace, names::LABEL_CLUSTER, &spec.uid);
+    let found = &view.observed.environment.retained_volumes;
+    let spec = view.spec;
+    let name = &spec.name;
+    let namespace = &spec.namespace;
+    let label = names::LABEL_CLUSTER;
+    let uid = &spec.uid;
     let choices: Vec<String> = found.keys().map(|uid| format!("`adoptVolumesOf: {uid}`")).collect();
     (!found.is_empty()).then(|| {
         format!(

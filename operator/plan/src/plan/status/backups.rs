@@ -15,7 +15,8 @@ pub(super) const RESTORING: &str = "Restoring";
 /// that can no longer be determined.
 pub(super) fn condition(view: &View<'_>) -> Option<(bool, Blocker)> {
     let url = &view.observed.cluster.spec.restore_from.as_ref()?.url;
-    let (observed, before) = (view.observed, view.last_status.was_restored());
+    let observed = view.observed;
+    let before = view.last_status.was_restored();
     let is_first = observed.identity.as_ref().is_none_or(|identity| identity.generation == Generation(1));
     let has_ended = match view.ring {
         // The ring may come from a lagging member that still lists a finished restore.

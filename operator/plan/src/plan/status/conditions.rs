@@ -127,7 +127,8 @@ fn progressing(view: &View<'_>, draft: &Draft) -> ConditionDraft {
         None => String::new(),
     };
     if let Some(first) = draft.replacing.first() {
-        let (count, waiting_for) = (draft.replacing.len(), &first.waiting_for);
+        let count = draft.replacing.len();
+        let waiting_for = &first.waiting_for;
         let message = format!("{resized}replacing {}; waiting for {waiting_for}", counted(count, "member"));
         return ConditionDraft::new(true, "Replacing", message);
     }
@@ -165,7 +166,8 @@ fn awaits_quorum(view: &View<'_>, ring: &Ring) -> bool {
 /// The message for a ring without a quorum. It advises waiting for the voters or, if Kubernetes has lost them too,
 /// running `recover`, which discards nothing silently.
 fn without_quorum(view: &View<'_>, ring: &Ring) -> String {
-    let (silent, all) = (view.silent_voters(ring).len(), ring.voters.len());
+    let silent = view.silent_voters(ring).len();
+    let all = ring.voters.len();
     let message = format!(
         "the ring has no quorum, with {silent} of {all} voters not responding: the operator cannot change anything until they are back"
     );
@@ -206,7 +208,8 @@ fn degraded(view: &View<'_>, draft: &Draft) -> ConditionDraft {
         } else if !view.lacks_quorum(ring) {
             // A briefly unreachable voter is not a problem, but one whose disk is gone never comes back.
             let is_lost = |voter: &&VoterId| ring.member_of_voter(**voter).is_none();
-            let (lost, all) = (ring.voters.iter().filter(is_lost).count(), ring.voters.len());
+            let lost = ring.voters.iter().filter(is_lost).count();
+            let all = ring.voters.len();
             if lost > 0 {
                 let message = format!(
                     "{lost} of {all} voters of the ring lost their disks: their votes have to move to other members"
@@ -249,7 +252,8 @@ fn degraded(view: &View<'_>, draft: &Draft) -> ConditionDraft {
         problems.push((problem.reason.as_str(), problem.message.clone()));
     }
     if let Some(ring) = view.ring.filter(|ring| view.is_majority_silent(ring) && !view.lacks_quorum(ring)) {
-        let (silent, all) = (view.silent_voters(ring).len(), ring.voters.len());
+        let silent = view.silent_voters(ring).len();
+        let all = ring.voters.len();
         let message = format!(
             "{silent} of {all} voters do not respond: if they are down, the ring has no quorum, and the shards that still serve stop when their leases expire"
         );

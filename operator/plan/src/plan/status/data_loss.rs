@@ -79,7 +79,8 @@ fn lost_tails(view: &View<'_>, ring: &Ring) -> Vec<String> {
     const MOST_RECENTLY: &str = ", most recently those after";
     let with_loss = ring.shards.iter().filter(|(_, shard)| shard.disks.tails_lost > 0);
     let messages = with_loss.map(|(id, shard)| {
-        let (times, last) = (shard.disks.tails_lost, shard.disks.recovery.filter(|recovery| !recovery.is_complete));
+        let times = shard.disks.tails_lost;
+        let last = shard.disks.recovery.filter(|recovery| !recovery.is_complete);
         let written = last.filter(|last| last.written_ms > 0).and_then(|last| {
             let at = Timestamp::from_millisecond(i64::try_from(last.written_ms).ok()?).ok()?;
             Some(format!("{MOST_RECENTLY} {at} (the disk of {})", view.name(last.member)))
@@ -101,7 +102,8 @@ fn lost_tails(view: &View<'_>, ring: &Ring) -> Vec<String> {
 fn resumes(view: &View<'_>, ring: &Ring) -> Vec<String> {
     let messages = ring.shards.iter().filter_map(|(id, shard)| {
         let last = shard.stale.last_resume?;
-        let (times, name) = (counted(shard.stale.resumes, "time"), view.name(last.member));
+        let times = counted(shard.stale.resumes, "time");
+        let name = view.name(last.member);
         let missing = missing_writes(last.complete_until_ms);
         Some(format!("shard {id} resumed {times} from a stale copy, most recently from {name}, and may lack {missing}"))
     });

@@ -22,7 +22,8 @@ const TRANSIENT: [&str; 2] = ["NotCaughtUp", "ClusterChanged"];
 
 /// Builds `status.follow`. `None` if the cluster does not follow a source, or its stage is unknown.
 pub(super) fn report(view: &View<'_>) -> Option<FollowStatus> {
-    let (follow, former) = (view.observed.cluster.spec.follow.as_ref(), view.last_status.follow());
+    let follow = view.observed.cluster.spec.follow.as_ref();
+    let former = view.last_status.follow();
     let Some(ring) = view.ring else {
         let is_first = view.observed.identity.as_ref().is_none_or(|identity| identity.generation == Generation(1));
         let is_new = follow.is_some() && is_first && !view.last_status.ring_was_known();
@@ -37,7 +38,8 @@ pub(super) fn report(view: &View<'_>) -> Option<FollowStatus> {
     };
     let is_requested = follow.is_some_and(|follow| follow.serve == Serve::Here)
         || following.is_some_and(|following| following.wanted.cut_over);
-    let (environment, former) = (&view.observed.environment, former.cloned().unwrap_or_default());
+    let environment = &view.observed.environment;
+    let former = former.cloned().unwrap_or_default();
     let silent = FollowStatus { warnings: former.warnings, ..FollowStatus::default() };
     let reported = environment.bridge.as_ref().map_or(silent, |report| of_bridge(report, stage));
     let of_job = environment.restore_problem.clone();

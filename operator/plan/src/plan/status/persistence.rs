@@ -43,8 +43,11 @@ fn report_awaited_volumes(view: &View<'_>, ring: &Ring, shard: ShardId, draft: &
     let crashes =
         |id: &&MemberId| image::problem(view, **id).is_some_and(|problem| problem.reason == image::CRASH_LOOP);
     for id in members.iter().filter(crashes).filter(|_| is_read) {
-        let (name, namespace, uid) = (view.name(*id), &view.spec.namespace, &view.spec.uid);
-        let (cluster, member) = (crate::names::LABEL_CLUSTER, crate::names::LABEL_MEMBER);
+        let name = view.name(*id);
+        let namespace = &view.spec.namespace;
+        let uid = &view.spec.uid;
+        let cluster = crate::names::LABEL_CLUSTER;
+        let member = crate::names::LABEL_MEMBER;
         let message = format!(
             "shard {shard} is waiting for {name}, which crashes while loading its data: see `kubectl logs --previous`. `kubectl delete pvc,pods -n {namespace} -l {cluster}={uid},{member}={id}` discards that disk"
         );
@@ -152,7 +155,8 @@ fn almost_full(view: &View<'_>, ring: &Ring) -> Vec<Blocker> {
                 false => "free disk space on its node, or raise storage.limit if its pod has a limit".to_owned(),
             };
             // Report the threshold and not the exact usage, which would cause constant status updates.
-            let (name, part) = (view.name(id), part.name());
+            let name = view.name(id);
+            let part = part.name();
             let message = format!("the {part} volume of {name} is at least {ALMOST_FULL_PERCENT}% full: {help}");
             found.push(blocker("VolumeAlmostFull", message));
         }

@@ -51,7 +51,8 @@ impl Registers {
         for (key, operations) in self.histories.lock().iter_mut() {
             operations.sort_by_key(|operation| operation.started);
             let show = |Operation { client, started, finished, read, write, .. }: &Operation| {
-                let (from, took) = (*started - operations[0].started, finished.map(|finished| finished - *started));
+                let from = *started - operations[0].started;
+                let took = finished.map(|finished| finished - *started);
                 format!("\nat {from:?}, for {took:?}: {client} read {read:?}, wrote {write:?}")
             };
             let history = || operations.iter().map(show).collect::<String>();
@@ -109,7 +110,8 @@ mod tests {
     fn accepts(history: &str, may_vanish: bool) -> bool {
         let start = Instant::now();
         let operations = history.split(' ').zip(0..).map(|(word, at)| {
-            let (kind, value) = (&word[..1], word[1..].parse().ok());
+            let kind = &word[..1];
+            let value = word[1..].parse().ok();
             let started = start + Duration::from_secs(2 * at);
             let finished = matches!(kind, "r" | "w").then(|| started + Duration::from_secs(1));
             let may_vanish = may_vanish || kind == "!";

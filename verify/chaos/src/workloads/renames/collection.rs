@@ -127,7 +127,8 @@ impl Collection {
         }
         let start = if self.kind == "stream" { 0 } else { rng.gen_range(0..=kept) };
         let removed: Vec<_> = self.elements.drain(start..start + count).collect();
-        let (lowest, highest) = (removed[0].0, removed[count - 1].0);
+        let lowest = removed[0].0;
+        let highest = removed[count - 1].0;
         let texts = || String::from_iter(removed.iter().map(|&(number, form)| format!(" {}", FORMS[form](number))));
         let line = match (self.kind, rng.r#gen()) {
             ("zset", true) => format!("ZREMRANGEBYSCORE {key} {lowest} {highest}"),

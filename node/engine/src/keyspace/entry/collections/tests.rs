@@ -72,7 +72,8 @@ fn contents(entry: &Entry) -> Model {
         }
         other => panic!("{other:?}"),
     };
-    let (len, model) = (elements.len(), Model::from_iter(elements));
+    let len = elements.len();
+    let model = Model::from_iter(elements);
     assert_eq!((model.len(), with_value!(entry.value(), value => value.length(), _ => 0)), (len, len));
     model
 }
@@ -96,7 +97,8 @@ proptest! {
     ) {
         let mut entry = filled(kind, "#", "#", start);
         let mut model = contents(&entry);
-        let (copy, copied) = (entry.duplicate(Database::ZERO, b"copy").unwrap(), model.clone());
+        let copy = entry.duplicate(Database::ZERO, b"copy").unwrap();
+        let copied = model.clone();
         for (name, value, number, action) in steps {
             match action {
                 0..3 => prop_assert_eq!(remove(&mut entry, &name), model.remove(&name).is_some()),
@@ -116,7 +118,8 @@ proptest! {
         let mut rebuilt = Entry::empty(Database::ZERO, b"k", kind);
         entry.describe(|change| apply(&mut rebuilt, change));
         prop_assert_eq!(rebuilt.digest(), entry.digest());
-        let (copy, copied) = (entry.duplicate(Database::ZERO, b"copy").unwrap(), model.clone());
+        let copy = entry.duplicate(Database::ZERO, b"copy").unwrap();
+        let copied = model.clone();
         while let Some(name) = model.keys().next().cloned() {
             if model.len() < 20 || model.len() == copied.len() {
                 prop_assert_eq!(&contents(&entry), &model);
@@ -129,9 +132,11 @@ proptest! {
 
     #[test]
     fn a_short_list_equals_a_vector(steps in prop::collection::vec((text(), 0usize..50, 0u8..8), 0..200)) {
-        let (mut entry, mut model) = (Entry::empty(Database::ZERO, b"k", Kind::List), Vec::new());
+        let mut entry = Entry::empty(Database::ZERO, b"k", Kind::List);
+        let mut model = Vec::new();
         for (value, at, action) in steps {
-            let (at, count) = (at % (model.len() + 2), if action == 0 { at % 30 } else { usize::from(action == 1) });
+            let count = if action == 0 { at % 30 } else { usize::from(action == 1) };
+            let at = at % (model.len() + 2);
             let change = match action {
                 0 => Change::ListRemove { index: at as u64, count: count as u64 },
                 1 => Change::ListReplace { index: at as u64, value: &value },

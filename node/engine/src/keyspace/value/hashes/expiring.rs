@@ -319,7 +319,8 @@ mod tests {
             let view = HashRef::Expiring(hash.view()).at(UnixMs(1_099));
             assert_eq!((view.len(), view.iter().count(), HashRef::Expiring(hash.view()).len()), (200, 200, 300));
             assert_eq!((view.get(seed, b"99"), view.get(seed, b"100")), (None, Some(Item::Bytes(value))));
-            let (mut rng, is_live) = (Rng::new(1), |(field, _): Pair<'_>| view.get(seed, &field.text()).is_some());
+            let mut rng = Rng::new(1);
+            let is_live = |(field, _): Pair<'_>| view.get(seed, &field.text()).is_some();
             assert!((0..100).all(|_| view.sample(&mut rng).is_some_and(is_live)));
             let left = (0..200).find_map(|number| {
                 hash.set_expiry(format!("{number}").as_bytes(), None);

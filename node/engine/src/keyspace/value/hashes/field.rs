@@ -54,7 +54,8 @@ impl Field {
 
     /// `at` must not be time 0. A cleared expiry keeps its room, because HSETEX clears one before it sets the next.
     pub(super) fn set_expiry(&mut self, at: Option<UnixMs>) {
-        let (at, has_room) = (at.map_or(0, |at| at.0).to_le_bytes(), self.has_room_for_expiry());
+        let at = at.map_or(0, |at| at.0).to_le_bytes();
+        let has_room = self.has_room_for_expiry();
         match self.bytes_mut().filter(|_| has_room).and_then(|bytes| bytes.last_chunk_mut()) {
             Some(old) => *old = at,
             None => self.replace(Self::new(self.head() | EXPIRY, &[self.name(), self.value(), &at])),

@@ -117,7 +117,8 @@ fn hash(expiry: FieldExpiry, input: &mut Input<'_>, [field, value]: &mut Buffers
         {
             at = Some(i64::try_from(base.checked_add(distance)?).ok()?);
         }
-        let (field, value) = (input.string(field)?, input.string(value)?);
+        let field = input.string(field)?;
+        let value = input.string(value)?;
         if expiry == FieldExpiry::After {
             at = Some(i64::from_le_bytes(input.array()?)).filter(|at| *at != NO_EXPIRY);
         }
@@ -128,7 +129,8 @@ fn hash(expiry: FieldExpiry, input: &mut Input<'_>, [field, value]: &mut Buffers
 
 fn hash_items(mut items: Items<'_>, has_expiries: bool, visit: Visit<'_>) -> Option<()> {
     while !items.is_empty() {
-        let (field, value) = (items.take()?, items.take()?);
+        let field = items.take()?;
+        let value = items.take()?;
         let at = if has_expiries { Some(items.take_int()?).filter(|at| *at != 0) } else { None };
         field.with_text(|field| value.with_text(|value| set_field(field, value, at, visit)))?;
     }

@@ -92,7 +92,8 @@ impl Block {
 
     /// Moves all elements of the following block into this one, if the result stays well below the limits.
     pub(super) fn absorb(&mut self, right: &mut Self) -> bool {
-        let (end, more) = (self.elements().len(), right.elements());
+        let end = self.elements().len();
+        let more = right.elements();
         let fits = is_half_empty(self.len() + right.len(), end + more.len());
         if fits {
             self.resize(end..end, more.len()).copy_from_slice(more);

@@ -302,7 +302,8 @@ impl Groups {
     fn change(&mut self, position: ElementIndex, change: impl FnOnce(&mut Block)) {
         let Some(group) = self.groups.get_mut(position.group) else { return };
         let Some(block) = group.blocks.get_mut(position.block) else { return };
-        let (heap_bytes, len) = (block.heap_bytes(), block.len());
+        let heap_bytes = block.heap_bytes();
+        let len = block.len();
         change(block);
         self.heap_bytes = self.heap_bytes + block.heap_bytes() - heap_bytes;
         self.len = self.len + block.len() - len;

@@ -56,7 +56,8 @@ impl IntSet {
             wider.extend(self.iter().flat_map(|int| int.to_le_bytes().into_iter().take(width)));
             (self.bytes, self.width) = (wider, width);
         }
-        let (offset, word) = (index * self.width, int.to_le_bytes());
+        let offset = index * self.width;
+        let word = int.to_le_bytes();
         let target = resize_range(&mut self.bytes, offset..offset, self.width);
         copy_parts(&[word.get(..self.width).or_bug()], target);
         self.len += 1;
@@ -84,7 +85,8 @@ impl IntSet {
 
     /// Like [`slice::binary_search`].
     fn search(&self, int: i64) -> Result<usize, usize> {
-        let (mut low, mut count) = (0, self.len());
+        let mut low = 0;
+        let mut count = self.len();
         while count > 1 {
             let half = count / 2;
             low = std::hint::select_unpredictable(self.at(low + half) <= int, low + half, low);

@@ -79,7 +79,8 @@ impl Block {
         let mut names = self.entries(base).names;
         let is_shared = text.pairs().all(|(name, _)| take_word(&mut names) == Some(Item::Bytes(name)));
         let frame = Frame::of_text(base, id, text, !is_shared || !names.is_empty());
-        let (end, needed) = (self.bytes.len(), self.bytes.len() + frame.bytes());
+        let end = self.bytes.len();
+        let needed = self.bytes.len() + frame.bytes();
         if needed > BYTES_MAX {
             return false;
         }
@@ -122,7 +123,8 @@ impl Block {
         while let Some((id, has_names, words)) = moved.take_first() {
             Frame::new(new_base, id, has_names, words.len()).write(&mut bytes, |out| out.extend_from_slice(words));
         }
-        let (len, text_bytes) = (self.len, self.text_bytes);
+        let len = self.len;
+        let text_bytes = self.text_bytes;
         self.remove(base, id, EntryId::MAX);
         let mut block = Self { bytes, len: len - self.len, text_bytes: text_bytes - self.text_bytes };
         block.shrink_to_fit();
@@ -149,7 +151,8 @@ struct Frame {
 
 impl Frame {
     fn new(base: EntryId, id: EntryId, has_names: bool, words_bytes: usize) -> Self {
-        let (ms, seq) = (id.ms - base.ms, if id.ms == base.ms { id.seq - base.seq } else { id.seq });
+        let ms = id.ms - base.ms;
+        let seq = if id.ms == base.ms { id.seq - base.seq } else { id.seq };
         let len = varint_bytes(ms) + varint_bytes(seq) + words_bytes;
         Self { head: (len as u64) << 1 | u64::from(has_names), ms, seq }
     }
@@ -216,7 +219,8 @@ impl<'a> BlockEntries<'a> {
         if id <= self.base {
             return 0;
         }
-        let (mut forward, mut backward) = (self.clone(), self.clone());
+        let mut forward = self.clone();
+        let mut backward = self.clone();
         let Some((last, ..)) = backward.take_last().filter(|(last, ..)| *last >= id) else { return self.rest.len() };
         let Some((first, ..)) = forward.take_first().filter(|(first, ..)| *first < id) else { return 0 };
         if last.number() - id.number() < id.number() - first.number() {
@@ -245,7 +249,8 @@ impl<'a> BlockEntries<'a> {
 
     #[inline]
     fn take_last(&mut self) -> Option<RawEntry<'a>> {
-        let (mut head, mut head_bytes) = (0, 0);
+        let mut head = 0;
+        let mut head_bytes = 0;
         loop {
             let byte = *self.rest.split_off_last()?;
             head |= u64::from(byte & 0x7f) << (7 * head_bytes);
@@ -261,7 +266,8 @@ impl<'a> BlockEntries<'a> {
 
     #[inline]
     fn decode(&self, head: u64, mut inner: &'a [u8]) -> Option<RawEntry<'a>> {
-        let (ms, seq) = (take_varint(&mut inner)?, take_varint(&mut inner)?);
+        let ms = take_varint(&mut inner)?;
+        let seq = take_varint(&mut inner)?;
         let id = EntryId { ms: self.base.ms + ms, seq: if ms == 0 { self.base.seq + seq } else { seq } };
         Some((id, head & 1 == 1, inner))
     }

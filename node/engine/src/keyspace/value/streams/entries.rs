@@ -75,7 +75,8 @@ impl Entries {
 
     /// Counts up to `count_max` of the oldest entries, none after `to`. Returns the count and the last of their IDs.
     pub(super) fn oldest(&self, count_max: usize, to: EntryId) -> Option<(usize, EntryId)> {
-        let (mut count, mut last) = (0, None);
+        let mut count = 0;
+        let mut last = None;
         for (base, block) in self.blocks.iter().take_while(|(base, _)| *base <= to) {
             let ids = || block.entries(base).map(|(id, _)| id);
             let fits = block.len() <= count_max - count;
@@ -159,7 +160,8 @@ impl Entries {
 impl Entries {
     pub(super) fn check(&self) -> Checked {
         self.blocks.check()?;
-        let (mut totals, mut next_bases) = (Totals::default(), self.blocks.ids().skip(1));
+        let mut totals = Totals::default();
+        let mut next_bases = self.blocks.ids().skip(1);
         for (base, block) in self.blocks.iter() {
             block.check(base, next_bases.next())?;
             totals.add(block);
@@ -229,7 +231,9 @@ mod tests {
         let all = || model.iter().map(|(id, text)| (*id, text.clone()));
         assert!(entries.range(EntryId::MIN, EntryId::MAX).map(with_text).eq(all()));
         assert_eq!((entries.first().map(with_text), entries.last().map(with_text)), (all().next(), all().next_back()));
-        let (from, to, count_max) = (random_id(rng), random_id(rng), rng.below(model.len() + 2));
+        let from = random_id(rng);
+        let to = random_id(rng);
+        let count_max = rng.below(model.len() + 2);
         assert!(
             entries.range(from, to).rev().map(with_text).eq(all().rev().filter(|(id, _)| (from..=to).contains(id)))
         );
@@ -250,7 +254,9 @@ mod tests {
     #[test]
     fn entries_equal_a_map_of_their_text() {
         for seed in 0..24 {
-            let (mut rng, mut entries, mut model) = (Rng::new(2 * seed), Entries::default(), BTreeMap::new());
+            let mut rng = Rng::new(2 * seed);
+            let mut entries = Entries::default();
+            let mut model = BTreeMap::new();
             let long_one_in = [2, 30, 1_000][seed as usize % 3];
             for step in 0..3_000 {
                 let id = random_id(&mut rng);
@@ -299,7 +305,8 @@ mod tests {
         for (order, bytes_max) in [((|n| n) as fn(u64) -> u64, 13), (|n| COUNT - n, 14), (|n| n * 7_919 % COUNT, 20)] {
             let mut entries = Entries::default();
             for n in (0..COUNT).map(order) {
-                let (sensor, temperature) = ((n % 100).to_string(), (n % 40).to_string());
+                let sensor = (n % 100).to_string();
+                let temperature = (n % 40).to_string();
                 let text = text_of(["sensor", &sensor, "temperature", &temperature, "status", "ok"]);
                 entries.insert(EntryId { ms: 1_700_000_000_000 + n / 50, seq: n % 50 }, Text::parse(&text).unwrap());
             }

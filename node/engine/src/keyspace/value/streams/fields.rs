@@ -67,7 +67,8 @@ impl<'a> Fields<'a> {
     }
 
     pub(super) fn values(&self) -> impl Iterator<Item = Item<'a>> {
-        let (mut words, has_names) = (self.words, self.names.is_empty());
+        let mut words = self.words;
+        let has_names = self.names.is_empty();
         std::iter::from_fn(move || {
             if has_names {
                 take_word(&mut words)?;

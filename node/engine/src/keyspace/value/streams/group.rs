@@ -153,7 +153,8 @@ fn item_bytes<T>(name_bytes: usize) -> usize {
 impl Group {
     pub(super) fn check(&self) -> Checked {
         self.pending.check()?;
-        let (mut owned, mut bytes) = (0, 0);
+        let mut owned = 0;
+        let mut bytes = 0;
         for (name, consumer) in &self.consumers {
             consumer.pending.check()?;
             let is_own = |id| self.pending.get(id).is_some_and(|pending| pending.consumer == *name);

@@ -141,7 +141,8 @@ impl<V> IdMap<V> {
 
     pub(super) fn remove(&mut self, id: EntryId) -> Option<V> {
         let (at, after) = self.after(id);
-        let (chunk, index) = (self.chunks.get_mut(at)?, after.checked_sub(1)?);
+        let chunk = self.chunks.get_mut(at)?;
+        let index = after.checked_sub(1)?;
         chunk.get(index).filter(|(found, _)| *found == id)?;
         let (_, value) = chunk.remove(index);
         self.len -= 1;
@@ -245,12 +246,15 @@ mod tests {
     #[test]
     fn an_id_map_equals_a_btree_map() {
         for seed in 0..12 {
-            let (mut rng, mut map, mut model) = (Rng::new(2 * seed), IdMap::default(), BTreeMap::new());
+            let mut rng = Rng::new(2 * seed);
+            let mut map = IdMap::default();
+            let mut model = BTreeMap::new();
             for step in 0..6_000 {
                 let [id, other] = [(); 2].map(|()| EntryId { ms: rng.below(400) as u64, seq: rng.below(3) as u64 });
                 match (rng.below(1_000), step / 1_000 % 3) {
                     (0, _) => {
-                        let (kept, mut removed) = (model.split_off(&id), Vec::new());
+                        let kept = model.split_off(&id);
+                        let mut removed = Vec::new();
                         map.remove_before(id, |value| removed.push(value));
                         assert!(std::mem::replace(&mut model, kept).into_values().eq(removed));
                     }

@@ -35,7 +35,8 @@ fn select(call: &Call<'_>, metrics: &[&str]) -> Result<Vec<Row>, String> {
     match call.args_from(2) {
         [word, first, last] if is_word(word, "slotsrange") => {
             let slot = |arg| number(arg).and_then(Slot::new).ok_or("ERR Invalid or out of range slot");
-            let (first, last) = (slot(first)?, slot(last)?);
+            let first = slot(first)?;
+            let last = slot(last)?;
             if first > last {
                 return Err(format!("ERR Start slot number {first} is greater than end slot number {last}"));
             }
@@ -57,7 +58,9 @@ fn select(call: &Call<'_>, metrics: &[&str]) -> Result<Vec<Row>, String> {
 fn limit_and_direction(options: &[&[u8]]) -> Result<(u16, bool), &'static str> {
     const SYNTAX: &str = "ERR syntax error";
     const BAD_LIMIT: &str = "ERR Limit has to lie in between 1 and 16384 (maximum number of slots).";
-    let (mut limit, mut is_ascending, mut words) = (None, None, options.iter());
+    let mut limit = None;
+    let mut is_ascending = None;
+    let mut words = options.iter();
     while let Some(word) = words.next() {
         let is_repeated = if is_word(word, "limit") {
             let given = number(words.next().ok_or(SYNTAX)?).filter(|given| (1..=SLOT_COUNT).contains(given));
@@ -75,7 +78,8 @@ fn limit_and_direction(options: &[&[u8]]) -> Result<(u16, bool), &'static str> {
 }
 
 fn read(call: &Call<'_>, range: SlotRange) -> Result<Vec<Row>, String> {
-    let (shared, mut rows) = (call.shared(), Vec::new());
+    let shared = call.shared();
+    let mut rows = Vec::new();
     for slot in Slot::all().filter(|slot| range.contains(*slot) && call.thread.rings.is_mine(*slot)) {
         let size = shared.engine.slot_size(slot).map_err(|LaneBusy| BUSY)?;
         let SlotTraffic { cpu_us, bytes_in, bytes_out } = shared.traffic.of_slot(slot);

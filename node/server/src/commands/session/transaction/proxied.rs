@@ -55,7 +55,8 @@ impl Session {
             return None;
         }
         let args = transaction.args();
-        let (commands, watched) = (transaction.queued(&args), self.forwarding.watched());
+        let commands = transaction.queued(&args);
+        let watched = self.forwarding.watched();
         if transaction.crosses_slots {
             let (parts, join) = split::transaction(&commands);
             return Some(Transport::Pooled(parts, join));
@@ -90,7 +91,8 @@ impl Session {
 
     /// The error for a transaction that cannot be proxied.
     pub(super) fn proxy_error(&self, thread: &Thread, transaction: &Transaction) -> Option<&'static str> {
-        let (watched, specs) = (self.forwarding.watched(), || transaction.commands.iter().map(|command| command.spec));
+        let watched = self.forwarding.watched();
+        let specs = || transaction.commands.iter().map(|command| command.spec);
         let may_split = || {
             watched.is_none()
                 && specs().all(|spec| spec.flags.has(Flags::WRITE))

@@ -121,7 +121,8 @@ impl Server {
             None => {
                 let stream = servers.source.open(&self.address).await;
                 let stream = stream.map_err(|error| Outcome::Retry { why: error.to_string(), redirect: None })?;
-                let (inner, address) = (SourceConnection::new(stream, context.reply_bytes_max), self.address.clone());
+                let inner = SourceConnection::new(stream, context.reply_bytes_max);
+                let address = self.address.clone();
                 Connection { inner, address, user: None, db: Some(0), protocol: Protocol::Resp2, watches: None }
             }
         };

@@ -43,7 +43,8 @@ pub(super) fn step(swap: &Swap<'_>, draft: &mut Draft) -> String {
         return roll_back(swap, (id, shard), &why, draft);
     }
     let report = trial::advance(swap, (id, shard), before);
-    let (phase, seconds) = (report.phase, report.seconds);
+    let phase = report.phase;
+    let seconds = report.seconds;
     let is_written = before.is_some_and(|canary| canary.phase == phase);
     draft.canary = Some(report);
     match phase {

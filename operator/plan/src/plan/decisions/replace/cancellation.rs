@@ -113,7 +113,8 @@ impl Cancellation {
 
     /// The reason for messages, worded to follow "because".
     pub(super) fn why(&self, swap: &Swap<'_>) -> String {
-        let (member, spare) = (swap.view.name(swap.member_id), swap.view.name(swap.spare_id));
+        let member = swap.view.name(swap.member_id);
+        let spare = swap.view.name(swap.spare_id);
         match self {
             Self::NoBetterPlacement => format!("{spare} is no better placed"),
             Self::Unschedulable => format!("{spare} cannot be scheduled"),
@@ -199,7 +200,8 @@ fn is_refused(swap: &Swap<'_>) -> bool {
 /// one other node is tried.
 fn node_to_leave<'a>(swap: &Swap<'a>) -> Option<&'a str> {
     let Swap { view, ring, member_id, spare_id, .. } = *swap;
-    let (node, set) = (view.node_name(spare_id)?, view.stateful_set(spare_id)?);
+    let node = view.node_name(spare_id)?;
+    let set = view.stateful_set(spare_id)?;
     let is_elsewhere_admitted =
         || view.observed.nodes.iter().any(|(name, other)| name != node && other.admits(name, &view.spec.placement));
     let leaves = is_urgent(swap)

@@ -15,7 +15,8 @@ pub(super) fn warn_if_late(swap: &Swap<'_>, draft: &mut Draft) {
     let Some(left_s) = left.checked_div(sync.bytes_per_second).and_then(|left_s| i64::try_from(left_s).ok()) else {
         return;
     };
-    let (member, spare) = (view.name(member_id), view.name(spare_id));
+    let member = view.name(member_id);
+    let spare = view.name(spare_id);
     let killed_at = view.pod(member_id).and_then(|pod| pod.killed_at);
     if let Some(at) = killed_at.filter(|at| -view.seconds_since(*at) < left_s) {
         let message = format!("at the current rate, {spare} will not finish syncing before {member} is killed at {at}");

@@ -108,7 +108,8 @@ fn is_running(view: &View<'_>, id: MemberId) -> bool {
 /// The reason to delete the member before it is replaced, as the end of a message. `None` if it must stay.
 fn reason_to_give_up(swap: &Swap<'_>) -> Option<&'static str> {
     let Swap { view, ring, member_id, member, .. } = *swap;
-    let (pod, others) = (view.pod(member_id)?, other_copies(swap).count());
+    let pod = view.pod(member_id)?;
+    let others = other_copies(swap).count();
     let lasts_as_long = |other| match (view.pod(other).and_then(|pod| pod.killed_at), pod.killed_at) {
         (Some(other), Some(own)) => own.as_second() - other.as_second() <= QUOTA_WAIT_S,
         (other, _) => other.is_none(),
@@ -120,7 +121,8 @@ fn reason_to_give_up(swap: &Swap<'_>) -> Option<&'static str> {
     }
     if let Some(killed_at) = pod.killed_at.filter(|_| would_end_in_loss(swap)) {
         // The second half of the grace period is long enough to sync every copy.
-        let (waited_s, half_s) = (pod.grace_s + view.seconds_since(killed_at), pod.grace_s / 2);
+        let waited_s = pod.grace_s + view.seconds_since(killed_at);
+        let half_s = pod.grace_s / 2;
         let is_futile = is_only_gap && shortage_in_place(swap) == Some(Shortage::Quota) && waited_s >= QUOTA_WAIT_S;
         if is_futile || waited_s >= half_s && (is_only_gap || !is_syncing(swap)) {
             return Some("the other members would be killed together with it");
@@ -147,7 +149,8 @@ fn is_syncing(swap: &Swap<'_>) -> bool {
 
 /// The voters that are running and responding.
 fn live_voters<'a>(swap: &Swap<'a>) -> impl Iterator<Item = MemberId> + use<'a> {
-    let (Swap { view, ring, .. }, silent) = (*swap, swap.view.silent_voters(swap.ring));
+    let Swap { view, ring, .. } = *swap;
+    let silent = swap.view.silent_voters(swap.ring);
     let responding = ring.voters.iter().filter(move |voter| !silent.contains(voter));
     responding.filter_map(|voter| Some(ring.member_of_voter(*voter)?.0)).filter(|id| is_running(view, *id))
 }

@@ -30,7 +30,8 @@ pub(super) fn sidecar_blocker(view: &View<'_>, member: MemberId, spare: MemberId
 /// What a replacement waits for if its spare is in sync but has not persisted the data yet. A drain does not wait for a
 /// disk that has stopped writing.
 pub(super) fn disk_blocker(view: &View<'_>, ring: &Ring, id: MemberId, spare_id: MemberId) -> Option<String> {
-    let (member, spare) = (ring.members.get(&id)?, ring.members.get(&spare_id)?);
+    let member = ring.members.get(&id)?;
+    let spare = ring.members.get(&spare_id)?;
     let state = storage(view, spare_id).map(|storage| storage.state);
     let is_needless = state.is_none() && !spare.has_disk() || spare.shard.is_none() || !view.is_in_sync(ring, id);
     let is_urgent = || {

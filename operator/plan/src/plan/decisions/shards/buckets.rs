@@ -28,7 +28,8 @@ pub(super) fn fit<'r>(
     let with_slots = ring.buckets.buckets.iter().filter_map(|(name, it)| Some((name, it, it.database().slot()?)));
     let mut at_source: Vec<_> = with_slots.filter(|(_, _, slot)| ring.holds_slot(wanted.from, *slot)).collect();
     at_source.sort_by_key(|(_, _, slot)| !wanted.slots.contains(*slot));
-    let (mut left, mut too_large) = (free(wanted.to), Vec::new());
+    let mut left = free(wanted.to);
+    let mut too_large = Vec::new();
     for (name, bucket, slot) in at_source {
         match left.checked_sub(bucket.memory_bytes) {
             Some(rest) => left = rest,

@@ -135,7 +135,8 @@ impl Capacity {
     /// Limits a migration to as many slots as its target should receive at a time.
     pub(super) fn limit(&self, moved: Migration) -> Migration {
         let Some(target) = self.shards.get(&moved.to).filter(|_| self.evicts_for(&moved)) else { return moved };
-        let (count, of_one) = (moved.slots.count(), self.bytes_in(moved.from, 1).max(1));
+        let count = moved.slots.count();
+        let of_one = self.bytes_in(moved.from, 1).max(1);
         let at_once = usize::try_from(target.max.0 / BATCH_DIVISOR / of_one).unwrap_or(count).clamp(1, count);
         let first = u16::try_from(at_once - 1).ok().and_then(|more| moved.slots.last.number().checked_sub(more));
         let first = first.and_then(Slot::new).unwrap_or(moved.slots.first);
@@ -164,7 +165,8 @@ impl ShardUsage {
     }
 
     fn shortage(&self, shard: ShardId, expected: u64) -> Option<Shortage> {
-        let (expected, room) = (Bytes(expected), self.room());
+        let expected = Bytes(expected);
+        let room = self.room();
         (expected > room).then_some(Shortage {
             shard,
             expected,
@@ -221,7 +223,8 @@ pub(super) struct Shortage {
 impl fmt::Display for Shortage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { shard, expected, room, evicts, is_tier_exhausted } = self;
-        let (expected, room) = (expected.round_up_to_mebibytes(), Bytes(room.0 >> 20 << 20));
+        let expected = expected.round_up_to_mebibytes();
+        let room = Bytes(room.0 >> 20 << 20);
         write!(f, "shard {shard} would hold {expected} and has room for {room}")?;
         if *is_tier_exhausted {
             f.write_str(" (keys, collections and small strings cannot move to the disk tier)")?;

@@ -49,7 +49,8 @@ pub(super) fn reconcile(
         let is_over = view.seconds_since(stall.since.0) >= STALL_TIMEOUT_S || room.refuses_writes(moved.to);
         if is_over {
             let Migration { slots, from, to } = *moved;
-            let (first, last) = (slots.first, slots.last);
+            let first = slots.first;
+            let last = slots.last;
             let why = format!(
                 "Aborting the migration of slots {first} to {last}: they stay in shard {from} until shard {to} has room."
             );
@@ -105,7 +106,8 @@ fn measure(
 /// The target's current shortage for an aborted migration. Any data deleted at the source since then is assumed to have
 /// been in the migration's slots.
 fn shortage_now(room: &Capacity, stall: &StallReport) -> Option<Shortage> {
-    let (from, to) = (shard(stall.from)?, shard(stall.to)?);
+    let from = shard(stall.from)?;
+    let to = shard(stall.to)?;
     let freed = room.used(from).map_or(0, |used| stall.source_bytes.saturating_sub(signed(used)).max(0));
     room.shortage_for(to, u64::try_from(stall.needed_bytes.saturating_sub(freed)).unwrap_or(0), stall.tier_exhausted)
 }

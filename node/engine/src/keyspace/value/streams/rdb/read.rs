@@ -23,7 +23,8 @@ struct Entries {
 
 pub(super) fn read(kind: u8, input: &mut Input<'_>, buffers: &mut Buffers, visit: Visit<'_>) -> Option<()> {
     let Entries { count, first, last } = read_entries(input, buffers, visit)?;
-    let (len, last_id) = (input.length()?, read_id(input)?);
+    let len = input.length()?;
+    let last_id = read_id(input)?;
     let (deleted_max, added) = if kind == kind::STREAM_LISTPACKS {
         (EntryId::MIN, len)
     } else {
@@ -43,7 +44,8 @@ pub(super) fn read(kind: u8, input: &mut Input<'_>, buffers: &mut Buffers, visit
     };
     let [group, consumer] = buffers;
     for _ in 0..input.length()? {
-        let (group, last_id) = (input.string(group)?, read_id(input)?);
+        let group = input.string(group)?;
+        let last_id = read_id(input)?;
         let read = if kind == kind::STREAM_LISTPACKS { read_up_to(last_id) } else { input.length()? };
         visit(StreamChange::Group { group, last_id, read: Some(read).filter(|read| *read != UNKNOWN) });
         read_consumers(kind, input, group, consumer, visit)?;
@@ -52,7 +54,8 @@ pub(super) fn read(kind: u8, input: &mut Input<'_>, buffers: &mut Buffers, visit
 }
 
 fn read_entries(input: &mut Input<'_>, [node, fields]: &mut Buffers, visit: Visit<'_>) -> Option<Entries> {
-    let (mut entries, mut bytes) = (Entries::default(), 0usize);
+    let mut entries = Entries::default();
+    let mut bytes = 0usize;
     for _ in 0..input.length()? {
         let first_id = raw_id(*input.string(node)?.first_chunk()?);
         read_node(first_id, Form::Listpack.open(input.string(node)?)?, fields, |id, fields| {
@@ -79,14 +82,18 @@ fn read_node(
     fields: &mut Vec<u8>,
     mut visit: impl FnMut(EntryId, &[u8]) -> Option<()>,
 ) -> Option<()> {
-    let (_count, _deleted, shared_count) = (items.take_int()?, items.take_int()?, items.take_int()?);
+    let _count = items.take_int()?;
+    let _deleted = items.take_int()?;
+    let shared_count = items.take_int()?;
     let shared_names = items.clone();
     (0..shared_count).try_for_each(|_| items.take().map(drop))?;
     if shared_count < 0 || items.take_int()? != 0 {
         return None;
     }
     while !items.is_empty() {
-        let (flags, ms, seq) = (items.take_int()?, items.take_int()?, items.take_int()?);
+        let flags = items.take_int()?;
+        let ms = items.take_int()?;
+        let seq = items.take_int()?;
         let id = EntryId { ms: first_id.ms.wrapping_add_signed(ms), seq: first_id.seq.wrapping_add_signed(seq) };
         let mut names = (flags & SAME_FIELDS != 0).then(|| shared_names.clone());
         let count = if names.is_some() { shared_count } else { items.take_int()? };
@@ -118,7 +125,8 @@ fn read_consumers(kind: u8, input: &mut Input<'_>, group: &[u8], name: &mut Vec<
         Some(())
     };
     for _ in 0..input.length()? {
-        let (consumer, seen_ms) = (input.string(name)?, u64::from_le_bytes(input.array()?));
+        let consumer = input.string(name)?;
+        let seen_ms = u64::from_le_bytes(input.array()?);
         let active_ms = match kind {
             kind::STREAM_LISTPACKS_3.. => u64::try_from(i64::from_le_bytes(input.array()?)).ok(),
             _ => Some(seen_ms),

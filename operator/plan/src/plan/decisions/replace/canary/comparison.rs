@@ -23,13 +23,15 @@ pub(super) enum Comparison {
 }
 
 pub(super) fn compare(baseline: &Work, canary: &Work) -> Comparison {
-    let (count, count_before) = (commands(canary), commands(baseline));
+    let count = commands(canary);
+    let count_before = commands(baseline);
     if count.min(count_before) < COMMANDS_MIN {
         return Comparison::NoWorse(format!(
             "served its shard; error rates and latency were not compared, because it handled only {count} commands and the previous primary {count_before}"
         ));
     }
-    let (failed, before) = (failed_share(canary), failed_share(baseline));
+    let failed = failed_share(canary);
+    let before = failed_share(baseline);
     let errors = format!(
         "answered {:.1}% of {count} commands with errors, against {:.1}% for the previous primary",
         failed * 100.0,
@@ -50,7 +52,8 @@ pub(super) fn compare(baseline: &Work, canary: &Work) -> Comparison {
 /// Returns the end of a message if the canary's throughput has collapsed. Each argument pairs the counters with the
 /// seconds that they cover.
 pub(super) fn collapse((baseline, baseline_s): (&Work, i64), (canary, canary_s): (&Work, i64)) -> Option<String> {
-    let (count, before) = (commands(canary), commands(baseline));
+    let count = commands(canary);
+    let before = commands(baseline);
     let is_fewer = (count as f64 * baseline_s as f64) < before as f64 * canary_s as f64 * RATE_SHARE_MIN;
     (before >= COMMANDS_MIN && baseline_s > 0 && is_fewer).then(|| {
         format!(
@@ -81,7 +84,8 @@ fn failed_share(work: &Work) -> f64 {
 /// with the same command, so that a different command mix has no effect.
 fn slowdown(baseline: &Work, canary: &Work) -> Option<f64> {
     let mean = |work: &CommandWork| (work.timed >= TIMED_MIN).then(|| work.log_time as f64 / work.timed as f64);
-    let (mut count, mut sum) = (0.0, 0.0);
+    let mut count = 0.0;
+    let mut sum = 0.0;
     for (name, work) in canary {
         if let (Some(now), Some(before)) = (mean(work), baseline.get(name).and_then(mean)) {
             count += work.succeeded as f64;
@@ -135,7 +139,8 @@ mod tests {
 
     #[test]
     fn nothing_is_concluded_from_few_commands_or_from_a_member_that_counts_none() {
-        let (good, bad) = (work(&[("get", 5_000, 0, 300)]), |count| work(&[("get", count, count, 30_000)]));
+        let good = work(&[("get", 5_000, 0, 300)]);
+        let bad = |count| work(&[("get", count, count, 30_000)]);
         assert!(matches!(compare(&good, &bad(499)), NoWorse(_)));
         assert!(matches!(compare(&Work::new(), &bad(5_000)), NoWorse(_)));
     }

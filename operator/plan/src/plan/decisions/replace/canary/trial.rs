@@ -196,8 +196,8 @@ impl Trial<'_> {
         }
         // Traffic may be bursty, so a drop in throughput aborts the rolling update only after the full measurement
         // time.
-        let (before, now) =
-            ((&self.counters.baseline, self.counters.baseline_s), (&work, self.lasted_s().unwrap_or(0)));
+        let before = (&self.counters.baseline, self.counters.baseline_s);
+        let now = (&work, self.lasted_s().unwrap_or(0));
         if let Some(description) = comparison::collapse(before, now).filter(|_| is_over || self.report.doubts == 0) {
             return self.doubt(Fault::Failing, &description);
         }
@@ -231,7 +231,8 @@ impl Trial<'_> {
     /// The primary's work during this phase, or `None` while it does not serve. The phase restarts when the primary
     /// changes.
     fn measure(&mut self) -> Option<Work> {
-        let (Swap { view, ring, .. }, primary) = (*self.swap, self.shard.primary);
+        let Swap { view, ring, .. } = *self.swap;
+        let primary = self.shard.primary;
         let serves = self.shard.pending_from.is_none() && view.is_serving(ring, self.id);
         let work = &view.status(primary.member).filter(|_| serves)?.work;
         match &self.counters.start {
