@@ -3,9 +3,9 @@
 //! Each side answers the other's random challenge with HMAC-SHA256 over both challenges and both introductions, under
 //! the secret. Two secrets are valid at once, so that one can be rotated.
 //!
-//! If either side wants TLS, it starts after the callee's proof, and the caller's proof is the first
-//! encrypted message. The proofs cover each side's TLS preference, so a man in the middle cannot turn TLS off. Without
-//! TLS, later traffic is neither encrypted nor signed.
+//! If either side wants TLS, it starts after the callee's proof, and the caller's proof is the first encrypted message.
+//! The proofs cover each side's TLS preference, so a man in the middle cannot turn TLS off. Without TLS, later traffic
+//! is neither encrypted nor signed.
 
 use std::time::Duration;
 
