@@ -34,7 +34,7 @@ impl PlaygroundBuckets {
                 wanted.iter().all(|other| other.resource.name_any() != name),
                 "there are two CacheBuckets named {name}"
             );
-            resource.metadata.uid = Some(format!("{:032x}", rand::random::<u128>()));
+            resource.metadata.uid = Some(format!("{:016x}", rand::random::<u64>()));
             let given = manifest.secret_value(&name, KEY_OF_PASSWORD);
             let new = given.is_none().then(new_password);
             let password = password_of(&given.or(new.clone().map(String::into_bytes)).unwrap_or_default());
