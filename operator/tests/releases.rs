@@ -27,7 +27,7 @@ macro_rules! releases {
 }
 
 releases! {
-    first_0_1_0 "d48204e": all_volumes_open either_copy_opens_alone;
+    first_0_1_0 "d48204e": all_volumes_open;
     later_0_1_0 "d040f28": all_volumes_open either_copy_opens_alone the_backup_restores;
     version_0_2_0 "ba11869d": all_volumes_open either_copy_opens_alone the_backup_restores;
     version_0_3_0 "00aee933": all_volumes_open either_copy_opens_alone the_backup_restores the_standalone_folder_opens;
@@ -35,15 +35,30 @@ releases! {
 }
 
 fn all_volumes_open(release: &Path) {
-    adopt(release, None);
+    let (playground, _volumes) = adopt(release, None);
+    let members = playground.wait("three members in sync", |members| {
+        members.len() == 3 && members.iter().all(|member| member.state == "InSync")
+    });
+    let ring = Wait::up_to(TIMEOUT).every_ms(100).until(playground.describe("this version's level"), || {
+        let request = Request { method: "GET", path: "/v1/ring", headers: &[], body: b"" };
+        let ring: Ring = serde_json::from_slice(&request.send(members[0].ports.http, TIMEOUT).ok()?.1).ok()?;
+        (ring.feature_level == FeatureLevel::SUPPORTED).then_some(ring)
+    });
+    assert_eq!((ring.cluster.to_string().as_str(), ring.generation.0), (read(release, "uid").trim(), 1));
+    let is_active = |name: &String| ring.members[&name.split('-').next().unwrap().parse().unwrap()].is_active();
+    assert!(volumes(release).iter().all(is_active), "{}", playground.describe("a stored member was replaced"));
+    assert_serves_the_data(&playground, release);
+    playground.run(&["check"]);
 }
 
-/// The ring then needs both remaining logs for a majority, and the shard has no other copy to repair from. The ring
-/// stays at its stored level until the missing member is replaced.
+/// With both copies, a sync from the other one would hide that a copy's files did not open.
 fn either_copy_opens_alone(release: &Path) {
-    let copies: Vec<_> = volumes(&release.join("volumes")).into_iter().filter(|name| name.ends_with("-0")).collect();
+    let copies: Vec<_> = volumes(release).into_iter().filter(|name| name.ends_with("-0")).collect();
     assert_eq!(copies.len(), 2);
-    std::thread::scope(|scope| copies.iter().for_each(|missing| drop(scope.spawn(|| adopt(release, Some(missing))))));
+    for emptied in &copies {
+        let (playground, _volumes) = adopt(release, Some(emptied));
+        assert_serves_the_data(&playground, release);
+    }
 }
 
 fn the_backup_restores(release: &Path) {
@@ -70,33 +85,21 @@ fn the_standalone_folder_opens(release: &Path) {
     assert_replies(port, read(release, "values.txt").lines().filter(|line| line.starts_with("default ")));
 }
 
-/// Starts a cluster with `adoptVolumesOf`, from all volumes but `missing`.
-fn adopt(release: &Path, missing: Option<&String>) {
+/// Starts a cluster with `adoptVolumesOf`, from a copy of the volumes. The volume `emptied` loses its shard's files.
+fn adopt(release: &Path, emptied: Option<&str>) -> (Playground, TempDir) {
     let scratch = TempDir::with_prefix("ringmaster-").unwrap();
     let folder = scratch.path().join("volumes");
     copy_folder(&release.join("volumes"), &folder);
-    missing.iter().for_each(|name| fs::remove_dir_all(folder.join(name)).unwrap());
-    let stored = volumes(&folder);
-    let uid = read(release, "uid");
-    let cluster = manifest_with(release, &format!("adoptVolumesOf: '{}'", uid.trim()));
+    emptied.iter().for_each(|name| fs::remove_dir_all(folder.join(name).join("shard")).unwrap());
+    let cluster = manifest_with(release, &format!("adoptVolumesOf: '{}'", read(release, "uid").trim()));
     let variables = [("RINGMASTER_PLAYGROUND_VOLUMES", folder.to_str().unwrap())];
-    let playground = Playground::start_with_variables(&cluster, &variables);
-    let members = playground.wait("three members in sync", |members| {
-        members.len() == 3 && members.iter().all(|member| member.state == "InSync")
-    });
-    let ring = Wait::up_to(TIMEOUT).every_ms(100).until(playground.describe("this version's level"), || {
-        let request = Request { method: "GET", path: "/v1/ring", headers: &[], body: b"" };
-        let ring: Ring = serde_json::from_slice(&request.send(members[0].ports.http, TIMEOUT).ok()?.1).ok()?;
-        (ring.feature_level == FeatureLevel::SUPPORTED).then_some(ring)
-    });
-    assert_eq!((ring.cluster.to_string().as_str(), ring.generation.0), (uid.trim(), 1));
-    let is_active = |name: &String| ring.members[&name.split('-').next().unwrap().parse().unwrap()].is_active();
-    assert!(stored.iter().all(is_active), "{}", playground.describe("a stored member was replaced"));
+    (Playground::start_with_variables(&cluster, &variables), scratch)
+}
 
+fn assert_serves_the_data(playground: &Playground, release: &Path) {
     let port = playground.status().ports.proxy.unwrap();
     assert_replies(port, read(release, "ring.txt").lines().chain(read(release, "values.txt").lines()));
     assert_eq!(ask(port, "default 0 INCR written-now").unwrap(), "1");
-    playground.run(&["check"]);
 }
 
 /// Repeats each request of these lines, which have the form `REQUEST => REPLY`.
@@ -109,16 +112,18 @@ fn assert_replies<'a>(port: u16, lines: impl Iterator<Item = &'a str>) {
     }
 }
 
-/// The release's manifest with one more field in the cluster's spec. The first release had no volumes, and its
-/// playground no passwords, so it gets the second one's manifest.
+/// The release's manifest with one more field in the cluster's spec. The first release stored no keys, and its
+/// playground had no passwords, so it gets the second one's manifest and may start empty.
 fn manifest_with(release: &Path, field: &str) -> String {
+    let with = |manifest: String, field: &str| manifest.replacen("spec:\n", &format!("spec:\n  {field}\n"), 1);
     let own = Some(read(release, "cluster.yaml")).filter(|manifest| manifest.contains("storage:"));
-    let manifest = own.unwrap_or_else(|| read(&folder_of("d040f28"), "cluster.yaml"));
-    manifest.replacen("spec:\n", &format!("spec:\n  {field}\n"), 1)
+    let borrowed = || with(read(&folder_of("d040f28"), "cluster.yaml"), "consistency: {onDataLoss: StartEmpty}");
+    with(own.unwrap_or_else(borrowed), field)
 }
 
-fn volumes(folder: &Path) -> BTreeSet<String> {
-    fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
+fn volumes(release: &Path) -> BTreeSet<String> {
+    let entries = fs::read_dir(release.join("volumes")).unwrap();
+    entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
 }
 
 fn read(release: &Path, name: &str) -> String {

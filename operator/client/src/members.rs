@@ -243,7 +243,7 @@ impl Members {
     }
 
     /// Whether a member lets `default` log in with the password that has this digest. `None` if the member does not
-    /// respond, or is older than 0.4.0.
+    /// respond.
     pub async fn accepts_password(&self, endpoint: &Endpoint, token: &str, digest: &str) -> Option<bool> {
         let body = Bytes::copy_from_slice(digest.as_bytes());
         let (status, _) =

@@ -49,7 +49,7 @@ pub fn start_standalone(mut node: Command, folder: &Path) -> (KillOnDrop, u16) {
     node.args(["standalone", "--bind=127.0.0.1", "--sync=always", "--password", PASSWORD, "--dir"]).arg(folder);
     node.arg(format!("--client-port={port}"));
     node.args(["memcached", "http-api", "http", "peer"].map(|name| format!("--{name}-port={}", free_port())));
-    let server = KillOnDrop(node.stdin(Stdio::null()).stdout(Stdio::null()).spawn().unwrap());
+    let server = KillOnDrop(node.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());
     Wait::up_to(TIMEOUT).every_ms(50).until("the standalone server", || ask(port, "default 0 GET any"));
     (server, port)
 }

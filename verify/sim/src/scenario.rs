@@ -197,7 +197,7 @@ pub struct Scenario {
     /// How long a primary may be silent before a failover. In production this is longer than a lease, but the protocol
     /// is safe either way.
     pub failover_after_ms: u32,
-    /// A ring that an older version formed has longer leases.
+    /// A ring that was formed before 0.4.0 keeps its longer leases.
     pub lease_ms: u32,
     pub long_lease: Duration,
     /// Whether this is a large-cluster run, in which traffic is measured and the operator creates all members at once.
