@@ -11,6 +11,13 @@ fn quick() -> Settings {
     Settings { lease_ms: 400, failover_after_ms: 150, ..Settings::default() }
 }
 
+/// A ring of two members whose processes supported at most `level`.
+fn ring_at(level: FeatureLevel) -> Arc<Ring> {
+    let mut old = Ring { feature_level: level, ..Ring::clone(&ring(2, quick())) };
+    old.members.values_mut().flat_map(|member| &mut member.present).for_each(|it| it.feature_level = level);
+    Arc::new(old)
+}
+
 /// A leader, and all outputs that it has produced.
 struct Leader {
     lead: LeaderCore,
@@ -54,11 +61,14 @@ impl Leader {
         answer.unwrap()
     }
 
-    /// Ticks every 10 ms, and answers each probe with `probe`. Returns the first proposal and its time.
+    /// Ticks every 10 ms while a replica suspects the primary, and answers each probe with `probe`. Returns the first
+    /// proposal and its time.
     fn run(&mut self, from_ms: u64, to_ms: u64, probe: impl Fn(MemberId) -> Probe) -> Option<(u64, Command)> {
         let mut proposed = None;
         for ms in (from_ms..to_ms).step_by(10) {
-            let mut out = self.handle(LeadInput::Tick, ms);
+            let suspicion = Suspicion { shard: SHARD, epoch: self.ring.shards[&SHARD].epoch, silent_ms: ms };
+            let mut out = self.handle(LeadInput::Suspected(suspicion), ms);
+            out.extend(self.handle(LeadInput::Tick, ms));
             for output in std::mem::take(&mut out) {
                 match output {
                     LeadOutput::Probe { member } => {
@@ -110,11 +120,8 @@ fn a_lease_needs_a_quorum_round_that_began_after_the_request() {
 
 #[test]
 fn a_leader_sleeps_only_while_replicas_monitor_every_primary() {
-    let old = ring(2, Settings { copies: 2, ..Settings::default() });
-    assert!(Leader::of(old.clone()).lead.sleep_max(at_ms(1_000)).is_zero());
-    let to = FeatureLevel::SUPPORTED;
-    let upgraded = announced(&announced(&old, first(0), to.0), first(1), to.0);
-    let mut leader = Leader::of(after(&upgraded, &Command::RaiseFeatureLevel { to }));
+    assert!(Leader::of(ring(1, Settings::default())).lead.sleep_max(at_ms(1_000)).is_zero());
+    let mut leader = Leader::of(ring(2, Settings::default()));
     assert_eq!(leader.lead.sleep_max(at_ms(1_000)).as_millis(), 125);
     leader.handle(LeadInput::Suspected(Suspicion { shard: SHARD, epoch: ShardEpoch(1), silent_ms: 125 }), 1_100);
     assert_eq!([1_349, 1_350].map(|ms| leader.lead.sleep_max(at_ms(ms)).is_zero()), [true, false]);
@@ -220,7 +227,7 @@ fn a_failover_to_a_superseded_process_is_refused_and_blocks_no_lease() {
     let (_, change) = change_of(leader.run(2_010, 4_000, probe));
     assert_eq!(change, ShardChange::Failover { to: first(1), drop_former: true });
     assert!(!leader.lease(first(0), 4_010).0);
-    let now = announced(&before, process(1, 2), 1);
+    let now = announced(&before, process(1, 2));
     let refused = now.apply(&Command::on_shard(&now, SHARD, change).unwrap());
     assert_eq!(refused, Err(Rejection::StaleBoot { member: MemberId(1), boot: first(1).boot }));
     leader.handle(LeadInput::Ring(now), 4_020);
@@ -254,7 +261,7 @@ fn a_restarted_primary_is_replaced_as_soon_as_its_grant_is_over() {
     let before = ring(2, quick());
     let mut leader = Leader::of(before.clone());
     leader.lease(first(0), 2_000);
-    leader.handle(LeadInput::Ring(announced(&before, process(0, 2), 1)), 2_020);
+    leader.handle(LeadInput::Ring(announced(&before, process(0, 2))), 2_020);
     let probe = |member: MemberId| alive(if member == MemberId(0) { process(0, 2) } else { first(1) }, 1);
     let (ms, change) = change_of(leader.run(2_030, 3_000, probe));
     assert_eq!((ms, change), (2_400, ShardChange::Failover { to: first(1), drop_former: true }));
@@ -267,7 +274,7 @@ fn a_shard_whose_only_copy_restarted_starts_empty_unless_its_owner_wants_to_wait
         let before = ring(1, settings);
         let mut leader = Leader::of(before.clone());
         leader.lease(first(0), 2_000);
-        leader.handle(LeadInput::Ring(announced(&before, process(0, 2), 1)), 2_010);
+        leader.handle(LeadInput::Ring(announced(&before, process(0, 2))), 2_010);
         let proposed = leader.run(2_020, 3_000, |_| alive(process(0, 2), 0));
         if on_data_loss == OnDataLoss::Wait {
             assert_eq!(proposed, None);
@@ -285,10 +292,9 @@ fn decision_after_loss(reports: [Option<(u64, u64)>; 2], empty_since: u64) -> (u
         lost = changed(&lost, ShardChange::Remove(first(member)));
     }
     let ring = Arc::make_mut(&mut lost);
-    ring.feature_level = Feature::StaleCopies.level();
     (ring.settings.on_data_loss, ring.settings.disk_wait_s) = (OnDataLoss::ResumeStale, Some(5));
     ring.shards.values_mut().for_each(|shard| shard.disks.empty_since = ShardEpoch(empty_since));
-    let mut leader = Leader::of(announced(&lost, process(0, 2), Feature::StaleCopies.level().0));
+    let mut leader = Leader::of(announced(&lost, process(0, 2)));
     change_of(leader.run(1_010, 8_000, |MemberId(member)| {
         let (holder, report) = match member {
             0 => (process(0, 2), Some((0, 0))),
@@ -321,7 +327,7 @@ fn a_shard_without_slots_starts_empty_although_its_owner_wants_to_wait() {
     let mut before = ring(1, Settings { copies: 1, on_data_loss: OnDataLoss::Wait, ..quick() });
     Arc::make_mut(&mut before).shards.values_mut().for_each(|shard| shard.slots.clear());
     let mut leader = Leader::of(before.clone());
-    leader.handle(LeadInput::Ring(announced(&before, process(0, 2), 1)), 2_010);
+    leader.handle(LeadInput::Ring(announced(&before, process(0, 2))), 2_010);
     let (_, change) = change_of(leader.run(2_020, 3_000, |_| alive(process(0, 2), 0)));
     assert_eq!(change, ShardChange::StartEmpty { on: process(0, 2) });
 }
@@ -330,10 +336,10 @@ fn a_shard_without_slots_starts_empty_although_its_owner_wants_to_wait() {
 fn an_empty_start_on_a_superseded_process_is_retried_on_its_successor() {
     let before = ring(1, Settings { copies: 1, ..quick() });
     let mut leader = Leader::of(before.clone());
-    let second = announced(&before, process(0, 2), 1);
+    let second = announced(&before, process(0, 2));
     leader.handle(LeadInput::Ring(second.clone()), 2_000);
     assert!(leader.run(2_010, 2_500, |_| alive(process(0, 2), 0)).is_some());
-    leader.handle(LeadInput::Ring(announced(&second, process(0, 3), 1)), 2_500);
+    leader.handle(LeadInput::Ring(announced(&second, process(0, 3))), 2_500);
     let (_, change) = change_of(leader.run(2_510, 3_000, |_| alive(process(0, 3), 0)));
     assert_eq!(change, ShardChange::StartEmpty { on: process(0, 3) });
 }
@@ -375,23 +381,22 @@ fn a_pause_of_the_leader_does_not_time_out_the_primaries() {
 
 #[test]
 fn the_feature_level_rises_once_every_member_supports_it() {
-    let mut ring = ring(2, quick());
+    let mut ring = ring_at(FeatureLevel::PREVIOUS_RELEASE);
     let mut leader = Leader::of(ring.clone());
-    ring = announced(&ring, process(0, 2), 3);
+    ring = announced(&ring, process(0, 2));
     assert!(!leader.handle(LeadInput::Ring(ring.clone()), 1_010).iter().any(|o| matches!(o, LeadOutput::Propose(_))));
-    ring = announced(&ring, process(1, 2), 2);
+    ring = announced(&ring, process(1, 2));
     let out = leader.handle(LeadInput::Ring(ring.clone()), 1_020);
-    let raise = Command::RaiseFeatureLevel { to: FeatureLevel(2) };
+    let raise = Command::RaiseFeatureLevel { to: FeatureLevel::SUPPORTED };
     assert!(out.iter().any(|o| matches!(o, LeadOutput::Propose(command) if *command == raise)), "{out:?}");
-    let ring = after(&ring, &raise);
-    assert_eq!(ring.feature_level, FeatureLevel(2));
+    assert_eq!(after(&ring, &raise).feature_level, FeatureLevel::SUPPORTED);
 }
 
 #[test]
 fn a_shard_that_restarts_as_a_newer_version_resumes_before_long_leases_begin() {
-    let to = FeatureLevel::SUPPORTED;
-    let raise = Command::RaiseFeatureLevel { to };
-    let ring = [0, 1].into_iter().fold(ring(2, quick()), |ring, member| announced(&ring, process(member, 2), to.0));
+    let raise = Command::RaiseFeatureLevel { to: FeatureLevel::SUPPORTED };
+    let stored = ring_at(Feature::Backups.level());
+    let ring = [0, 1].into_iter().fold(stored, |ring, member| announced(&ring, process(member, 2)));
     let probe = |member: MemberId| alive(process(member.0, 2), 0);
     let raised_first = Leader::of(after(&ring, &raise)).run(1_000, 92_000, probe);
     assert_eq!(raised_first.map(|(ms, _)| ms), Some(91_000), "the shard would outwait a long lease");
@@ -414,7 +419,7 @@ fn restarted_with_disk(ring: &Arc<Ring>, member: u32, seq: Option<u64>) -> Arc<R
         Some(seq) => DiskClaim { lasts: true, boots, position: disk_position(seq), ..DiskClaim::default() },
         None => DiskClaim { lasts: true, is_loading: true, ..DiskClaim::default() },
     };
-    let presence = Presence { disk: Some(disk), ..presence(process(member, 2), Feature::Storage.level().0) };
+    let presence = Presence { disk: Some(disk), ..presence(process(member, 2)) };
     let member = MemberId(member);
     after(ring, &Command::Announce { member, if_version: ring.members[&member].version, presence })
 }
@@ -425,10 +430,8 @@ fn disk_position(seq: u64) -> Position {
 
 #[test]
 fn a_complete_disk_waits_a_limited_time_for_another_that_may_go_further() {
-    let level = Feature::Storage.level();
-    let ring = [0, 1].into_iter().fold(ring(2, quick()), |ring, member| announced(&ring, first(member), level.0));
-    let ring = after(&ring, &Command::RaiseFeatureLevel { to: level });
-    let loading = restarted_with_disk(&restarted_with_disk(&ring, 0, Some(101)), 1, None);
+    let stopped = after(&ring(2, quick()), &Command::EndGrants(first(0)));
+    let loading = restarted_with_disk(&restarted_with_disk(&stopped, 0, Some(101)), 1, None);
     let probe = |member: MemberId| Probe::Alive {
         stale: None,
         boot: process(member.0, 2).boot,

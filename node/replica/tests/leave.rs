@@ -48,7 +48,7 @@ fn with_spare(member: &mut Member, ring: &Arc<Ring>, replaced: u32) -> Arc<Ring>
         reason: Some(ReplaceReason::Terminating),
     };
     let ring = after(ring, &Command::ReserveMember(reserve));
-    let announce = Command::Announce { member: spare.member, if_version: Version(1), presence: presence(spare, 1) };
+    let announce = Command::Announce { member: spare.member, if_version: Version(1), presence: presence(spare) };
     let ring = after(&ring, &announce);
     member.learn(&ring);
     member.subscribe(spare, 1, at(0, 0), true);

@@ -83,7 +83,7 @@ fn a_superseded_primary_removes_no_replica_and_requests_no_lease() {
     let (mut member, ring) = primary(2);
     member.subscribe(first(1), 7, at(0, 0), true);
     member.ack(first(1), 7, 0);
-    member.learn(&announced(&ring, process(0, 2), 1));
+    member.learn(&announced(&ring, process(0, 2)));
     // The replica disconnects to follow the newer process.
     member.handle(Input::ReplicaLost { stream: StreamId(7), from: first(1) });
     let out = member.run_for(2_000);
@@ -94,7 +94,7 @@ fn a_superseded_primary_removes_no_replica_and_requests_no_lease() {
 #[test]
 fn a_replica_that_restarted_is_removed_at_once() {
     let (mut member, ring) = primary(2);
-    let out = member.learn(&announced(&ring, process(1, 2), 1));
+    let out = member.learn(&announced(&ring, process(1, 2)));
     assert_eq!(proposed(&out), [ShardChange::Remove(first(1))]);
 }
 
@@ -116,10 +116,8 @@ fn a_former_primary_that_resumes_its_shard_acknowledges_no_earlier_write() {
     let ticket = gate.ticket(Access::Write);
     member.handle(Input::LogEnd(Seq(1)));
 
-    let mut ring = changed(&ring, ShardChange::Failover { to: first(1), drop_former: true });
-    let level = Feature::StaleCopies.level();
-    Arc::make_mut(&mut ring).feature_level = level;
-    let ring = changed(&announced(&ring, process(1, 2), level.0), ShardChange::Resume { on: first(0) });
+    let ring = changed(&ring, ShardChange::Failover { to: first(1), drop_former: true });
+    let ring = changed(&announced(&ring, process(1, 2)), ShardChange::Resume { on: first(0) });
     member.learn(&ring);
     let _ = gate.publish(&member.gate());
     assert_eq!(gate.answer(&ticket, Seq(1), at_ms(member.ms)), Answer::Close);
@@ -143,7 +141,7 @@ fn a_replica_that_was_paused_serves_no_stale_reads() {
 #[test]
 fn a_proposal_is_repeated_while_it_is_wanted_and_no_longer() {
     let (mut member, ring) = primary(2);
-    let ring = announced(&ring, process(1, 2), 1);
+    let ring = announced(&ring, process(1, 2));
     member.learn(&ring);
     let again = proposed(&member.run_for(1_000)).len();
     assert!((4..=10).contains(&again), "{again}");
@@ -291,7 +289,10 @@ fn a_handover_freezes_drains_and_only_then_releases() {
     member.subscribe(first(1), 1, at(0, 0), false);
     let out = member.learn(&changed(&ring, ShardChange::Handover { to: first(1) }));
     assert!(
-        matches!(out.as_slice(), [Output::Publish(GateState { phase: Phase::Frozen, .. }), Output::Barrier]),
+        matches!(
+            out.as_slice(),
+            [Output::Slots(_), Output::Publish(GateState { phase: Phase::Frozen, .. }), Output::Barrier]
+        ),
         "{out:?}"
     );
     let out = member.handle(Input::Barrier { end: Seq(3) });
@@ -442,7 +443,7 @@ fn a_retired_member_stops_and_then_drops_its_data() {
 fn a_shard_that_starts_empty_drops_what_its_new_primary_still_held() {
     let before = ring(1, Settings { copies: 1, ..Settings::default() });
     let restarted = process(0, 2);
-    let empty = changed(&announced(&before, restarted, 1), ShardChange::StartEmpty { on: restarted });
+    let empty = changed(&announced(&before, restarted), ShardChange::StartEmpty { on: restarted });
     let mut member = Member::new(restarted, held(5));
     let out = member.learn(&empty);
     assert!(
@@ -460,7 +461,7 @@ fn a_shard_that_starts_empty_drops_what_its_new_primary_still_held() {
 fn a_recovered_shard_serves_what_its_disk_held_and_nothing_else() {
     let before = ring(1, Settings { copies: 1, ..Settings::default() });
     let on = process(0, 2);
-    let recovered = changed(&announced(&before, on, 1), ShardChange::Recover { on, position: at(1, 5) });
+    let recovered = changed(&announced(&before, on), ShardChange::Recover { on, position: at(1, 5) });
     let mut member = Member::new(on, held(5));
     let serves = |out: &[Output]| has(out, |o| matches!(o, Output::Serve { .. }));
     assert!(serves(&member.learn(&recovered)));
@@ -485,7 +486,7 @@ fn a_terminating_process_proposes_leave_until_the_ring_shows_it() {
     let wanted = Command::Leave(first(0));
     assert!(has(&member.handle(Input::Leave), |o| matches!(o, Output::Propose(command) if *command == wanted)));
     assert!(has(&member.run_for(200), |o| matches!(o, Output::Propose(command) if *command == wanted)));
-    member.learn(&after(&ring, &wanted));
+    member.learn(&after(&after(&ring, &wanted), &Command::EndGrants(first(0))));
     assert!(!has(&member.run_for(500), |o| matches!(o, Output::Propose(_))));
     let withdrawn = Command::Stay(first(0));
     assert!(has(&member.handle(Input::Stay), |o| matches!(o, Output::Propose(command) if *command == withdrawn)));
@@ -505,7 +506,7 @@ fn a_spare_that_the_primary_does_not_know_yet_is_kept_waiting_and_not_refused() 
         reason: None,
     };
     let ring = after(&ring, &Command::ReserveMember(reserve));
-    let announce = Command::Announce { member: spare.member, if_version: Version(1), presence: presence(spare, 1) };
+    let announce = Command::Announce { member: spare.member, if_version: Version(1), presence: presence(spare) };
     member.learn(&ring);
     let out = member.learn(&after(&ring, &announce));
     assert!(has(&out, |o| matches!(o, Output::OpenStream { .. })), "{out:?}");

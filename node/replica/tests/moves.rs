@@ -20,12 +20,11 @@ fn slots(first: u16, last: u16) -> SlotRange {
 /// A ring in which slots 0 to 99 are migrating. Members 0 and 1 hold the source shard, 2 and 3 the target, and all are
 /// in sync.
 fn moving() -> Arc<Ring> {
-    let level = FeatureLevel::SUPPORTED;
     let founder = |member: u32| FoundingMember {
         shard: Some(ShardId((member / 2) as u16)),
         template: String::new(),
         placement: Placement::default(),
-        presence: presence(first(member), level.0),
+        presence: presence(first(member)),
     };
     let ranges = SlotRange::split(2).into_iter().map(|range| vec![range]);
     let ring = Ring::form(&Formation {
@@ -359,8 +358,7 @@ fn a_member_reports_its_termination_before_its_shard_exists() {
     let if_next_serial = ring.next_serial;
     let template = String::new();
     let reserve = ReserveMember { if_next_serial, shard: Some(third), template, replaces: None, reason: None };
-    let announced =
-        crate::common::announced(&after(&ring, &Command::ReserveMember(reserve)), first(4), FeatureLevel::SUPPORTED.0);
+    let announced = crate::common::announced(&after(&ring, &Command::ReserveMember(reserve)), first(4));
     let mut member = Member::of(third, first(4), HeldLog::default());
     assert_eq!(commands(&member.learn(&announced)), []);
     assert_eq!(commands(&member.handle(Input::Leave)), [Command::Leave(first(4))]);

@@ -17,8 +17,8 @@ fn edited(ring: &Ring, change: impl FnOnce(&mut Ring)) -> Arc<Ring> {
     Arc::new(next)
 }
 
-fn current_ring(members: u32) -> Arc<Ring> {
-    edited(&ring(members, Settings::default()), |ring| ring.feature_level = FeatureLevel::SUPPORTED)
+fn default_ring(members: u32) -> Arc<Ring> {
+    ring(members, Settings::default())
 }
 
 /// A primary with a lease, whose replicas have each acknowledged stream 1.
@@ -64,20 +64,18 @@ fn lease_at(ms: u64, ring: &Ring, end: u64) -> ReadLease {
 }
 
 #[test]
-fn a_replica_asks_only_while_it_has_readers_and_all_members_know_the_frame() {
-    for (ring, is_known) in [(current_ring(2), true), (ring(2, Settings::default()), false)] {
-        let (mut replica, stream) = replica_of(&ring);
-        assert!(!asks(&mut replica, stream));
-        replica.handle(Input::HasReaders);
-        assert_eq!(asks(&mut replica, stream), is_known);
-        replica.ms += 5_000;
-        assert!(!asks(&mut replica, stream));
-    }
+fn a_replica_asks_only_while_it_has_readers() {
+    let (mut replica, stream) = replica_of(&default_ring(2));
+    assert!(!asks(&mut replica, stream));
+    replica.handle(Input::HasReaders);
+    assert!(asks(&mut replica, stream));
+    replica.ms += 5_000;
+    assert!(!asks(&mut replica, stream));
 }
 
 #[test]
 fn a_read_lease_runs_from_the_request_and_needs_the_ring_and_the_log_that_it_names() {
-    let ring = current_ring(2);
+    let ring = default_ring(2);
     let (mut replica, stream) = replica_of(&ring);
     let newer = edited(&ring, |_| {});
     replica.handle(Input::ReadLease { stream, lease: lease_at(950, &newer, 0) });
@@ -96,7 +94,7 @@ fn a_read_lease_runs_from_the_request_and_needs_the_ring_and_the_log_that_it_nam
 
 #[test]
 fn a_replica_stops_reading_before_it_gives_its_lease_back_and_ignores_one_in_flight() {
-    let ring = current_ring(3);
+    let ring = default_ring(3);
     let (mut replica, stream) = replica_of(&ring);
     replica.handle(Input::HasReaders);
     assert!(asks(&mut replica, stream));
@@ -111,7 +109,7 @@ fn a_replica_stops_reading_before_it_gives_its_lease_back_and_ignores_one_in_fli
 
 #[test]
 fn a_read_lease_ends_with_the_primarys_own_and_names_its_log() {
-    let ring = current_ring(2);
+    let ring = default_ring(2);
     let mut primary = primary_of(&ring);
     primary.ms += 100;
     primary.handle(Input::LogEnd(Seq(3)));
@@ -124,7 +122,7 @@ fn a_read_lease_ends_with_the_primarys_own_and_names_its_log() {
 
 #[test]
 fn commits_wait_for_a_removed_holder_until_its_lease_expires() {
-    let ring = current_ring(2);
+    let ring = default_ring(2);
     let mut primary = primary_of(&ring);
     assert!(ask(&mut primary, 1, 1).is_some());
     primary.handle(Input::ReplicaLost { stream: StreamId(1), from: first(1) });
@@ -139,7 +137,7 @@ fn commits_wait_for_a_removed_holder_until_its_lease_expires() {
 
 #[test]
 fn a_retired_holder_acknowledges_writes_until_it_gives_its_lease_back() {
-    let ring = current_ring(3);
+    let ring = default_ring(3);
     let mut primary = primary_of(&ring);
     assert!(ask(&mut primary, 2, 1).is_some());
     let if_version = ring.members[&MemberId(2)].version;
@@ -154,7 +152,7 @@ fn a_retired_holder_acknowledges_writes_until_it_gives_its_lease_back() {
 
 #[test]
 fn a_message_of_an_older_stream_gives_no_lease_back() {
-    let mut primary = primary_of(&current_ring(2));
+    let mut primary = primary_of(&default_ring(2));
     assert!(ask(&mut primary, 1, 1).is_some());
     primary.subscribe(first(1), 2, at(0, 0), false);
     assert!(ask(&mut primary, 1, 2).is_some());
@@ -166,7 +164,7 @@ fn a_message_of_an_older_stream_gives_no_lease_back() {
 
 #[test]
 fn a_release_waits_for_the_lease_of_every_replica_but_the_successor() {
-    let ring = current_ring(3);
+    let ring = default_ring(3);
     let mut primary = primary_of(&ring);
     assert!(ask(&mut primary, 1, 1).is_some() && ask(&mut primary, 2, 1).is_some());
     let mut out = primary.learn(&changed(&ring, ShardChange::Handover { to: first(1) }));
@@ -178,7 +176,7 @@ fn a_release_waits_for_the_lease_of_every_replica_but_the_successor() {
 
 #[test]
 fn an_addition_waits_until_the_shortened_lease_covers_the_read_leases() {
-    let ring = changed(&current_ring(3), ShardChange::Remove(first(2)));
+    let ring = changed(&default_ring(3), ShardChange::Remove(first(2)));
     let mut primary = Member::new(first(0), HeldLog::default());
     let out = primary.learn(&ring);
     let ask_id = out.iter().find_map(|it| if let Output::AskLease { ask, .. } = it { Some(*ask) } else { None });
@@ -196,7 +194,7 @@ fn an_addition_waits_until_the_shortened_lease_covers_the_read_leases() {
 
 #[test]
 fn acks_at_the_primary_begin_once_the_read_leases_have_expired() {
-    let ring = current_ring(2);
+    let ring = default_ring(2);
     let mut primary = primary_of(&ring);
     assert!(ask(&mut primary, 1, 1).is_some());
     primary.learn(&edited(&ring, |ring| ring.settings.acks = Acks::Primary));

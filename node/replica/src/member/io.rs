@@ -377,8 +377,7 @@ pub enum Output {
     /// Drop all data and empty the log, then report [`Input::Discarded`].
     Discard,
 
-    /// Update slot ownership. Comes before [`Output::Publish`] of the same call. Not emitted below the level of
-    /// [`Feature::SlotMoves`](ringmaster_ring::Feature::SlotMoves), where a shard simply serves its own slots.
+    /// Update slot ownership. Comes before [`Output::Publish`] of the same call.
     Slots(SlotShares),
 
     // ---- as the source shard of a slot migration

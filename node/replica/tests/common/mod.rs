@@ -23,10 +23,10 @@ pub fn process(member: u32, boot: u64) -> Holder {
     Holder { member: MemberId(member), boot: BootId(u64::from(member) * 100 + boot) }
 }
 
-pub fn presence(holder: Holder, level: u32) -> Presence {
+pub fn presence(holder: Holder) -> Presence {
     let address = Address { host: "h".to_owned(), client_port: 1, peer_port: 2, http_port: 3 };
     let voter = VoterId(u64::from(holder.member.0));
-    Presence { boot: holder.boot, voter, address, feature_level: FeatureLevel(level), pod: None, disk: None }
+    Presence { boot: holder.boot, voter, address, feature_level: FeatureLevel::SUPPORTED, pod: None, disk: None }
 }
 
 /// A ring with `members` in one shard. All are in sync, and member 0 is the primary.
@@ -35,7 +35,7 @@ pub fn ring(members: u32, settings: Settings) -> Arc<Ring> {
         shard: Some(SHARD),
         template: String::new(),
         placement: Placement::default(),
-        presence: presence(first(member), FeatureLevel::SUPPORTED.0),
+        presence: presence(first(member)),
     };
     let formation = Formation {
         cluster: ClusterUuid(1),
@@ -57,8 +57,7 @@ pub fn changed(ring: &Arc<Ring>, change: ShardChange) -> Arc<Ring> {
     after(ring, &Command::on_shard(ring, SHARD, change).unwrap())
 }
 
-pub fn announced(ring: &Arc<Ring>, holder: Holder, level: u32) -> Arc<Ring> {
+pub fn announced(ring: &Arc<Ring>, holder: Holder) -> Arc<Ring> {
     let if_version = ring.members[&holder.member].version;
-    let presence = presence(holder, level);
-    after(ring, &Command::Announce { member: holder.member, if_version, presence })
+    after(ring, &Command::Announce { member: holder.member, if_version, presence: presence(holder) })
 }

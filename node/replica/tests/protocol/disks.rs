@@ -218,9 +218,9 @@ fn removed_replica_is_back_first(world: &mut World) {
     world.power_off(1, 2_500 * MS);
     world.run_ms(2_000);
     acknowledged_write(world, 0);
-    // Longer than the leader waits for this member before it recovers from the other member's disk.
-    world.power_off(0, 7_000 * MS);
-    world.run_ms(9_000);
+    // Longer than the leader waits for this member's long lease before it recovers from the other member's disk.
+    world.power_off(0, 97_000 * MS);
+    world.run_ms(99_000);
 }
 
 fn power_is_cut_in_mid_recovery(world: &mut World) {
@@ -302,7 +302,8 @@ fn cut_after_empty_start(world: &mut World) {
     world.run_ms(2_000);
     remove_permanently(world, 0);
     world.filter(FilterAction::Hold, |e| matches!(&e.packet, Packet::Stored(step) if step.deletes()));
-    world.run_ms(3_000);
+    // The leader first outwaits member 0's long lease.
+    world.run_ms(93_000);
     assert_eq!((world.serving(), world.shard().losses), (vec![1], 1), "{}", trace_of(world));
     cut(world, &[1], 0);
 }

@@ -56,19 +56,23 @@ fn each_dropped_rule_fails_and_no_schedule_fails_with_all_rules() {
     for rule in Rule::OF_SHARDS {
         let script = SCRIPTS.iter().find(|script| script.rule == rule);
         let script = script.unwrap_or_else(|| panic!("{rule:?} has no schedule"));
-        let with = play(script);
-        assert_eq!(with.violation, None, "{rule:?} holds, and yet:\n{}", trace_of(&with));
-        let without = Mutations::only(rule).during(|| play(script));
-        let failure = without.violation.clone().unwrap_or_default();
-        assert!(failure.starts_with(script.fails_by), "without {rule:?}: {failure:?}\n{}", trace_of(&without));
+        // With `copies: 1`, as during the swap of a sole copy, only the leader grants leases. With more, the replicas'
+        // own rules would prevent some of the failures.
+        let failures = [1, 2].map(|copies| {
+            let with = play(script, copies);
+            assert_eq!(with.violation, None, "{rule:?} holds, and yet:\n{}", trace_of(&with));
+            Mutations::only(rule).during(|| play(script, copies)).violation.unwrap_or_default()
+        });
+        assert!(failures.iter().any(|failure| failure.starts_with(script.fails_by)), "without {rule:?}: {failures:?}");
     }
 }
 
 /// A voter that was deposed and re-elected before it learned of either still acts on outdated knowledge.
 #[test]
 fn a_decision_of_an_earlier_leadership_changes_nothing_in_a_later_one() {
+    // With `copies: 1`, the primary depends on the leader's leases.
     let setup =
-        Setup { shards: 1, data: 2, copies: 2, witnesses: 2, drift_ppm: 1_000, failover_after_ms: 150, seed: 1 };
+        Setup { shards: 1, data: 2, copies: 1, witnesses: 2, drift_ppm: 1_000, failover_after_ms: 150, seed: 1 };
     let mut world = World::new(&setup);
     world.run_ms(500);
     // Member 3 leads and loses contact with member 0. Then member 2 becomes leader without 3 noticing, and grants 0 its
@@ -90,10 +94,10 @@ fn a_decision_of_an_earlier_leadership_changes_nothing_in_a_later_one() {
     assert_eq!(world.serving(), [1], "the new leadership fails over by itself: {}", trace_of(&world));
 }
 
-fn play(script: &Script) -> World {
+fn play(script: &Script, copies: u16) -> World {
     let drift_ppm = 200_000;
     let setup =
-        Setup { shards: 1, data: script.data, copies: 2, witnesses: 2, drift_ppm, failover_after_ms: 150, seed: 1 };
+        Setup { shards: 1, data: script.data, copies, witnesses: 2, drift_ppm, failover_after_ms: 150, seed: 1 };
     let mut world = World::new(&setup);
     world.run_ms(500);
     assert_eq!(world.serving(), [0], "at the start of {:?}: {}", script.rule, trace_of(&world));
@@ -227,12 +231,17 @@ fn addition_commits_after_a_write(world: &mut World) {
 }
 
 fn spare_lags_behind(world: &mut World) {
-    world.write(0);
-    world.run_ms(100);
     let spare = world.nodes.len();
+    let is_its_ack = move |e: &Envelope| e.from == spare && matches!(e.packet, Packet::Ack { .. });
+    world.filter(FilterAction::Hold, is_its_ack);
     world.filter(FilterAction::Hold, records(0, spare));
     world.reserve().unwrap();
-    world.run_ms(500);
+    world.run_ms(20);
+    // The spare has its full sync, and misses this write.
+    world.write(0);
+    world.run_ms(50);
+    world.release_where(is_its_ack);
+    world.run_ms(50);
     promote_other_than(world, 0, 1);
 }
 
