@@ -79,10 +79,17 @@ pub fn plan_buckets(
             rotate_password(known, bucket.password.as_ref().ok(), now);
         }
     }
-    let is_paused = observed.cluster.spec.maintenance.paused;
-    // While the cluster is paused, only password changes are applied.
-    let in_pause =
-        is_paused.then(|| ring.buckets.buckets.clone().into_iter().chain(buckets.clone()).collect::<BTreeMap<_, _>>());
+    // The buckets that the ring gets instead of the wanted ones, and why.
+    let held = if ring.feature_level.is_too_old() {
+        // Such a ring would drop fields, among them the placement, which cannot be changed later.
+        let why = "the ring is still at the level of a release before 0.4.0: see the CacheCluster's status";
+        Some((ring.buckets.buckets.clone(), blocker("ClusterNotReady", why.to_owned())))
+    } else if observed.cluster.spec.maintenance.paused {
+        let with_new_passwords = ring.buckets.buckets.clone().into_iter().chain(buckets.clone()).collect();
+        Some((with_new_passwords, blocker("Paused", "the cluster's maintenance.paused is set".to_owned())))
+    } else {
+        None
+    };
     let mut oldest_first: Vec<&DesiredBucket> = wanted.iter().collect();
     oldest_first
         .sort_by_key(|bucket| (bucket.resource.creation_timestamp().map(|time| time.0), bucket.resource.name_any()));
@@ -97,10 +104,9 @@ pub fn plan_buckets(
     let verdicts = wanted.iter().map(|bucket| {
         let name = bucket.resource.name_any();
         let applied = in_ring(bucket);
-        let is_held = in_pause.as_ref().is_some_and(|next| next.get(&name) != buckets.get(&name));
-        let pending = (applied != buckets.get(&name)).then(|| match is_held {
-            true => blocker("Paused", "the cluster's maintenance.paused is set".to_owned()),
-            false => blocker("Pending", "waiting for the ring to accept the bucket".to_owned()),
+        let pending = (applied != buckets.get(&name)).then(|| match &held {
+            Some((next, why)) if next.get(&name) != buckets.get(&name) => why.clone(),
+            _ => blocker("Pending", "waiting for the ring to accept the bucket".to_owned()),
         });
         BucketVerdict {
             applied: applied.cloned(),
@@ -109,7 +115,7 @@ pub fn plan_buckets(
         }
     });
     let verdicts = verdicts.collect();
-    let buckets = in_pause.unwrap_or(buckets);
+    let buckets = held.map_or(buckets, |(next, _)| next);
     let is_due = buckets != ring.buckets.buckets;
     let change = is_due.then_some(Command::Buckets(BucketsChange { if_version: ring.buckets.version, buckets }));
     BucketsPlan { change, verdicts }

@@ -286,6 +286,16 @@ fn the_spec_cannot_open_a_default_user_that_a_client_disabled_while_buckets_exis
 }
 
 #[test]
+fn a_ring_of_an_old_release_keeps_its_buckets_and_gets_no_new_ones() {
+    let mut fixture = new_fixture(WITH_PASSWORD);
+    fixture.reconcile(&[desired_bucket("blog", "")]);
+    fixture.observed.ring.as_mut().unwrap().feature_level = ringmaster_ring::Feature::Backups.level();
+    let wanted = [desired_bucket("blog", "memory: 1Mi"), desired_bucket("shop", "placement: OneShard")];
+    assert_eq!(plan_buckets(&fixture.observed, &wanted, &[], fixture.now).change, None);
+    assert_eq!(fixture.reconcile(&wanted), ["True ClusterNotReady", "False ClusterNotReady"]);
+}
+
+#[test]
 fn a_pause_blocks_all_changes_except_passwords() {
     let mut fixture = new_fixture(WITH_PASSWORD);
     fixture.reconcile(&[desired_bucket("blog", ""), desired_bucket("shop", "")]);
