@@ -26,16 +26,16 @@ impl LogFormat {
     }
 }
 
-/// Modules that only releases before 0.4.0 had. A filter that names one would match nothing.
-const FORMER_MODULES: [&str; 8] = [
-    "ringmaster_node::anew",
-    "ringmaster_node::graveyard",
-    "ringmaster_node::link",
-    "ringmaster_node::serve",
-    "::control::errands",
-    "::control::lost",
-    "::ring_config::owed",
-    "::tier::quick",
+/// Modules that only releases before 0.4.0 had, with their successors. A filter that names one would match nothing.
+const FORMER_MODULES: [(&str, &str); 8] = [
+    ("ringmaster_node::anew", "ringmaster_cluster::restart"),
+    ("ringmaster_node::graveyard", "ringmaster_runtime::lazy_free"),
+    ("ringmaster_node::link", "ringmaster_cluster::replication"),
+    ("ringmaster_node::serve", "ringmaster_server"),
+    ("control::errands", "control::ring_requests"),
+    ("control::lost", "control::leader_loss"),
+    ("ring_config::owed", "ring_config::pending"),
+    ("tier::quick", "tier::async_reads"),
 ];
 
 /// Parses a log filter, in which `ringmaster_node` stands for all of the node's crates.
@@ -43,8 +43,9 @@ const FORMER_MODULES: [&str; 8] = [
 /// # Errors
 /// What is wrong with the filter.
 pub fn parse_filter(filter: &str) -> Result<EnvFilter, String> {
-    if let Some(former) = FORMER_MODULES.iter().find(|former| filter.contains(**former)) {
-        return Err(format!("the module {former} no longer exists: use the name that the log's lines show now"));
+    let is_named = |module: &str| filter.split(module).skip(1).any(|rest| !rest.starts_with(char::is_alphabetic));
+    if let Some((former, successor)) = FORMER_MODULES.iter().find(|(former, _)| is_named(former)) {
+        return Err(format!("the module {former} is now called {successor}"));
     }
     let of_node = filter.split(',').filter_map(|directive| directive.strip_prefix("ringmaster_node"));
     let added =
@@ -66,6 +67,7 @@ mod tests {
     #[test]
     fn a_filter_for_a_former_module_is_refused() {
         let refusal = parse_filter("info,ringmaster_node::link=trace").unwrap_err();
-        assert!(refusal.starts_with("the module ringmaster_node::link no longer exists"), "{refusal}");
+        assert_eq!(refusal, "the module ringmaster_node::link is now called ringmaster_cluster::replication");
+        assert!(parse_filter("ringmaster_node::server=debug").is_ok());
     }
 }
