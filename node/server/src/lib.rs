@@ -24,7 +24,7 @@ mod state;
 
 pub use frontend::listener::{ServeError, ServeHandle, start};
 pub use ringmaster_runtime::control_plane::{ControlPlane, OnFlushed, OnProposed, Replication};
-pub use state::acl::{Acl, RuleError, UserFileError, UserFiles, user_problem};
+pub use state::acl::{Acl, RuleError, UserFileError, UserFiles, user_line_problem, user_problem};
 pub use state::audit::AuditLog;
 pub use state::buckets::maintain_buckets;
 pub use state::config::{canonical_setting_name, setting_has_effect, setting_names, setting_problem};

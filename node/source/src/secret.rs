@@ -55,7 +55,8 @@ impl Secret {
         let Some(bytes) = read_secret_file(folder, key).map_err(SourceError::Secret)? else { return Ok(None) };
         let (decoded, _, is_malformed) = encoding_rs::UTF_8.decode(&bytes);
         // A password may be any bytes.
-        let mut text = if is_malformed { &bytes } else { decoded.as_bytes() };
+        let mut text =
+            if is_malformed { bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes) } else { decoded.as_bytes() };
         while let [rest @ .., b'\r' | b'\n'] = text {
             text = rest;
         }

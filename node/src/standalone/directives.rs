@@ -97,7 +97,7 @@ pub(super) fn read_text(path: &Path) -> anyhow::Result<Vec<u8>> {
     let raw = std::fs::read(path)?;
     let (text, _, is_malformed) = encoding_rs::UTF_8.decode(&raw);
     // A password may be any bytes.
-    let bytes = if is_malformed { &raw } else { text.as_bytes() };
+    let bytes = if is_malformed { raw.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&raw) } else { text.as_bytes() };
     ensure!(!bytes.contains(&0), "it is not plain text: save it as UTF-8");
     let lines = bytes.split(|byte| *byte == b'\n').map(|line| line.strip_suffix(b"\r").unwrap_or(line));
     Ok(lines.flat_map(|line| line.split(|byte| *byte == b'\r')).collect::<Vec<_>>().join(&b'\n'))
@@ -220,6 +220,7 @@ mod tests {
             parse(b"# caf\xe9\r\nrequirepass caf\xe9".to_vec()).unwrap_err(),
             "it, line 2: a setting is not UTF-8"
         );
+        assert_eq!(parse(b"\xef\xbb\xbf# caf\xe9\nport 1".to_vec()).unwrap(), "port(1)");
         assert!(parse(b"p\0o\0".to_vec()).unwrap_err().contains("UTF-8"));
     }
 

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use anyhow::{Context, anyhow, bail, ensure};
 use clap::ValueEnum;
 use ringmaster_ring::DENIED_COMMANDS;
-use ringmaster_server::{DebugCommand, setting_has_effect, setting_problem};
+use ringmaster_server::{DebugCommand, setting_has_effect, setting_problem, user_line_problem};
 
 use super::directives::Directive;
 use super::import::RedisFiles;
@@ -142,7 +142,11 @@ impl RedisSettings {
             "user" => {
                 let is_split = |rule: &String| !rule.starts_with('(') && rule.contains(char::is_whitespace);
                 ensure!(!values.iter().any(is_split), "a rule contains a space: give such a password as #SHA256");
-                self.users.push(format!("user {all}\n"));
+                let line = format!("user {all}\n");
+                if let Some(problem) = user_line_problem(&line) {
+                    bail!(problem);
+                }
+                self.users.push(line);
             }
             "rename-command" => match values {
                 [command, new_name] if new_name.is_empty() => self.deny(command)?,

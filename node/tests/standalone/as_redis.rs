@@ -211,6 +211,7 @@ fn a_setting_that_cannot_be_ignored_is_refused_with_its_place() {
     for (words, cause) in [
         (&["--rename-command", "FLUSHALL", "secret"][..], "cannot be renamed"),
         (&["--rename-command", "FLUSHAL", ""], "there is no command FLUSHAL"),
+        (&["--user", "app", "+@al"], "the arguments: user"),
         (&["--tls-port", "6380"], "spec.tls"),
         (&["--slaveof", "other", "6379"], "cannot be a replica"),
         (&["--min-replicas-to-write", "1"], "minInSync"),

@@ -348,7 +348,7 @@ fn split_words(line: &[u8], out: &mut Vec<u8>, words: &mut Vec<Range<usize>>) ->
     }
 }
 
-fn double_quoted(bytes: &mut impl Iterator<Item = u8>, out: &mut Vec<u8>) -> Result<(), ProtocolError> {
+fn double_quoted(bytes: &mut (impl Iterator<Item = u8> + Clone), out: &mut Vec<u8>) -> Result<(), ProtocolError> {
     loop {
         match bytes.next().ok_or(ProtocolError::UnbalancedQuotes)? {
             b'"' => return Ok(()),
@@ -359,12 +359,14 @@ fn double_quoted(bytes: &mut impl Iterator<Item = u8>, out: &mut Vec<u8>) -> Res
                 b'b' => out.push(0x08),
                 b'a' => out.push(0x07),
                 b'x' => {
-                    let mut digit = || {
-                        let digit = char::from(bytes.next().ok_or(ProtocolError::UnbalancedQuotes)?);
-                        digit.to_digit(16).ok_or(ProtocolError::UnbalancedQuotes)
-                    };
-                    let byte = digit()? * 16 + digit()?;
-                    out.push(u8::try_from(byte).unwrap_or(b'?'));
+                    let mut ahead = bytes.clone();
+                    match hex::FromHex::from_hex([ahead.next(), ahead.next()].map(Option::unwrap_or_default)) {
+                        Ok::<[u8; 1], _>([byte]) => {
+                            out.push(byte);
+                            *bytes = ahead;
+                        }
+                        Err(_) => out.push(b'x'),
+                    }
                 }
                 other => out.push(other),
             },
@@ -466,8 +468,8 @@ mod tests {
 
     #[test]
     fn inline_requests_are_split_as_a_shell_would() {
-        let words = parse_all(b"SET key \"a b\\x41\\n\" 'it\\'s'\r\n\r\nPING\n", 1000).unwrap();
-        let expected: Vec<Vec<&[u8]>> = vec![vec![b"SET", b"key", b"a bA\n", b"it's"], vec![], vec![b"PING"]];
+        let words = parse_all(b"SET key \"a b\\x41\\xyz\\n\" 'it\\'s'\r\n\r\nPING\n", 1000).unwrap();
+        let expected: Vec<Vec<&[u8]>> = vec![vec![b"SET", b"key", b"a bAxyz\n", b"it's"], vec![], vec![b"PING"]];
         assert_eq!(words, expected);
     }
 

@@ -24,7 +24,7 @@ pub(crate) use catalog::CommandId;
 use denied::DeniedCommands;
 pub(crate) use denied::denied_commands_problem;
 pub(crate) use file::{AclFileAction, AclFileRequest};
-pub use file::{UserFileError, UserFiles};
+pub use file::{UserFileError, UserFiles, user_line_problem};
 use log::Log;
 pub(crate) use log::{Context, Entry as LogEntry};
 use parking_lot::{Mutex, RwLock};

@@ -228,6 +228,7 @@ fn parse_passwords(text: &[u8], path: &Path) -> Result<Vec<PasswordDigest>, User
 fn parse_users(text: &[u8], path: &Path) -> Result<BTreeMap<Vec<u8>, Arc<User>>, UserFileError> {
     let mut users = BTreeMap::new();
     let mut errors = Vec::new();
+    let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text);
     for (index, line) in text.split(|byte| *byte == b'\n').enumerate() {
         let line = line.trim_ascii();
         if line.is_empty() {
@@ -248,6 +249,12 @@ fn parse_users(text: &[u8], path: &Path) -> Result<BTreeMap<Vec<u8>, Arc<User>>,
     }
     users.entry(super::DEFAULT.to_vec()).or_insert_with(|| Arc::new(User::default_user()));
     Ok(users)
+}
+
+/// What is wrong with a line of the form `user NAME rule…`.
+#[must_use]
+pub fn user_line_problem(line: &str) -> Option<String> {
+    Some(parse_user(line.as_bytes()).err()?.trim_start_matches([':', ' ']).to_owned())
 }
 
 fn parse_user(line: &[u8]) -> Result<User, String> {
@@ -340,7 +347,7 @@ mod tests {
         assert!(!files.read_into(&test.acl).unwrap() && test.acl.user(b"bob").is_some(), "the file is as it was");
         files.save(&test.acl).unwrap();
         assert!(!files.read_into(&test.acl).unwrap(), "it was written by itself");
-        test.write("acl", "user ann on >new +@all\n");
+        test.write("acl", "\u{feff}user ann on >new +@all\r\n");
         assert!(files.read_into(&test.acl).unwrap());
         assert!(test.acl.user(b"bob").is_none() && test.admits("ann", "new") && !test.admits("ann", "pw"));
         files.load(&test.acl).unwrap();
