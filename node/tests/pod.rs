@@ -21,7 +21,7 @@ fn a_copied_member_in_another_namespace_is_refused() {
     let first = in_pod(Node::start(&folder, 1, Some(0), ""), &[("POD_NAMESPACE", "shop")]);
     let seed = first.seed();
     let second = in_pod(Node::start(&folder, 2, Some(0), &seed), &[("POD_NAMESPACE", "shop")]);
-    // The third member sets no namespace, like a member of an earlier release.
+    // The third member sets no namespace, like a member outside Kubernetes.
     let nodes = [first, second, Node::start(&folder, 3, None, &seed)];
     let copy = Node::start(folder.path().join("copy"), 3, None, &seed);
     std::fs::copy(folder.path().join("token"), folder.path().join("copy/token")).unwrap();

@@ -4,7 +4,6 @@
 use ringmaster_node::serve::ClientLimits;
 use ringmaster_plan::{Bytes, build::MemberMemory};
 
-/// A node without an explicit limit may have been started by an older operator, which gave its pods less memory.
 #[test]
 fn a_pod_has_the_memory_that_its_node_lets_clients_hold() {
     for data in [64 << 20, 512 << 20, 1 << 30, 100 << 30] {

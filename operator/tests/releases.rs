@@ -28,7 +28,7 @@ macro_rules! releases {
 
 releases! {
     first_0_1_0 "d48204e": all_volumes_open;
-    later_0_1_0 "d040f28": all_volumes_open either_copy_opens_alone the_backup_restores;
+    later_0_1_0 "d040f28": all_volumes_open either_copy_opens_alone the_backup_restores a_lost_volume_is_replaced;
     version_0_2_0 "ba11869d": all_volumes_open either_copy_opens_alone the_backup_restores;
     version_0_3_0 "00aee933": all_volumes_open either_copy_opens_alone the_backup_restores the_standalone_folder_opens;
     version_0_4_0 "d9a2ec27": all_volumes_open either_copy_opens_alone the_backup_restores the_standalone_folder_opens;
@@ -36,14 +36,7 @@ releases! {
 
 fn all_volumes_open(release: &Path) {
     let (playground, _volumes) = adopt(release, None);
-    let members = playground.wait("three members in sync", |members| {
-        members.len() == 3 && members.iter().all(|member| member.state == "InSync")
-    });
-    let ring = Wait::up_to(TIMEOUT).every_ms(100).until(playground.describe("this version's level"), || {
-        let request = Request { method: "GET", path: "/v1/ring", headers: &[], body: b"" };
-        let ring: Ring = serde_json::from_slice(&request.send(members[0].ports.http, TIMEOUT).ok()?.1).ok()?;
-        (ring.feature_level == FeatureLevel::SUPPORTED).then_some(ring)
-    });
+    let ring = upgraded_ring(&playground);
     assert_eq!((ring.cluster.to_string().as_str(), ring.generation.0), (read(release, "uid").trim(), 1));
     let is_active = |name: &String| ring.members[&name.split('-').next().unwrap().parse().unwrap()].is_active();
     assert!(volumes(release).iter().all(is_active), "{}", playground.describe("a stored member was replaced"));
@@ -56,9 +49,16 @@ fn either_copy_opens_alone(release: &Path) {
     let copies: Vec<_> = volumes(release).into_iter().filter(|name| name.ends_with("-0")).collect();
     assert_eq!(copies.len(), 2);
     for emptied in &copies {
-        let (playground, _volumes) = adopt(release, Some(emptied));
+        let (playground, _volumes) = adopt(release, Some(&format!("{emptied}/shard")));
         assert_serves_the_data(&playground, release);
     }
+}
+
+/// Until then, this version's members work in a ring at the stored level.
+fn a_lost_volume_is_replaced(release: &Path) {
+    let (playground, _volumes) = adopt(release, Some("1-0"));
+    upgraded_ring(&playground);
+    assert_serves_the_data(&playground, release);
 }
 
 fn the_backup_restores(release: &Path) {
@@ -85,15 +85,27 @@ fn the_standalone_folder_opens(release: &Path) {
     assert_replies(port, read(release, "values.txt").lines().filter(|line| line.starts_with("default ")));
 }
 
-/// Starts a cluster with `adoptVolumesOf`, from a copy of the volumes. The volume `emptied` loses its shard's files.
-fn adopt(release: &Path, emptied: Option<&str>) -> (Playground, TempDir) {
+/// Starts a cluster with `adoptVolumesOf`, from a copy of the volumes that lacks the folder `lost`.
+fn adopt(release: &Path, lost: Option<&str>) -> (Playground, TempDir) {
     let scratch = TempDir::with_prefix("ringmaster-").unwrap();
     let folder = scratch.path().join("volumes");
     copy_folder(&release.join("volumes"), &folder);
-    emptied.iter().for_each(|name| fs::remove_dir_all(folder.join(name).join("shard")).unwrap());
+    lost.iter().for_each(|lost| fs::remove_dir_all(folder.join(lost)).unwrap());
     let cluster = manifest_with(release, &format!("adoptVolumesOf: '{}'", read(release, "uid").trim()));
     let variables = [("RINGMASTER_PLAYGROUND_VOLUMES", folder.to_str().unwrap())];
     (Playground::start_with_variables(&cluster, &variables), scratch)
+}
+
+/// Waits until all three members are in sync, and their ring is at this version's level.
+fn upgraded_ring(playground: &Playground) -> Ring {
+    let members = playground.wait("three members in sync", |members| {
+        members.len() == 3 && members.iter().all(|member| member.state == "InSync")
+    });
+    Wait::up_to(TIMEOUT).every_ms(100).until(playground.describe("this version's level"), || {
+        let request = Request { method: "GET", path: "/v1/ring", headers: &[], body: b"" };
+        let ring: Ring = serde_json::from_slice(&request.send(members[0].ports.http, TIMEOUT).ok()?.1).ok()?;
+        (ring.feature_level == FeatureLevel::SUPPORTED).then_some(ring)
+    })
 }
 
 fn assert_serves_the_data(playground: &Playground, release: &Path) {

@@ -67,13 +67,12 @@ fn a_copied_namespace_and_an_orphaned_cluster_cost_no_data() {
     });
 }
 
-/// Copies a cluster and its objects as a backup tool does: without UIDs, owners and statuses. The members' seed
-/// addresses still point to the original namespace, as with earlier operator versions.
+/// Copies a cluster and its objects as a backup tool does: without UIDs, owners and statuses.
 async fn copy_namespace(cache: &Cache) -> Result<()> {
     let selector = crate::volumes::selector_of(cache);
     let listed =
         kubectl(&["-n", NAMESPACE, "get", "secrets,services,statefulsets", "-l", &selector, "-o=json"]).await?;
-    let listed: Value = serde_json::from_str(&listed.replace("$(POD_NAMESPACE)", NAMESPACE))?;
+    let listed: Value = serde_json::from_str(&listed)?;
     let mut items = listed["items"].as_array().context("no list")?.clone();
     items.push(cache.object().await?);
     for item in &mut items {

@@ -243,3 +243,12 @@ fn writes_evict_from_other_lanes_while_the_lane_with_most_keys_is_locked() {
     cache.engine.execute(lookup(b"GET").unwrap(), &[b"GET", b"{app}0"], &ctx, &mut ReplyBuf::default());
     assert!(cache.engine.removals.evicted_keys() > 10);
 }
+
+#[test]
+fn a_growing_string_does_not_double_its_room() {
+    let engine = engine();
+    run(&engine, &format!("SET k {}", "x".repeat(50_000)));
+    let before = engine.used_bytes();
+    assert_eq!(run(&engine, "APPEND k y"), "50001");
+    assert_eq!(engine.used_bytes() - before, (56 << 10) - 50_000);
+}

@@ -511,7 +511,8 @@ fn subscriptions_and_tracking_carry_over_when_forwarding_starts() {
     pair.hand_over();
     assert_eq!(client.reply(), "[invalidate nil]");
     until("it is subscribed at the new primary", || pair.second.connect().ask("PUBLISH news again") == "1");
-    assert_eq!(client.reply(), "[message news again]");
+    let push = std::iter::repeat_with(|| client.reply()).find(|push| push != "[invalidate nil]");
+    assert_eq!(push.unwrap(), "[message news again]");
 }
 
 #[test]

@@ -87,9 +87,7 @@ fn patch(cluster: &CacheCluster, is_bucket: bool, options: &Sidecar) -> anyhow::
     let image = match image {
         Some(image) => image,
         None if level? >= FeatureLevel::PREVIOUS_RELEASE.0.into() => &status.image,
-        None => {
-            anyhow::bail!("the members are older than 0.4.0: {UPGRADE_STEP}")
-        }
+        None => anyhow::bail!("the members are older than 0.4.0: {UPGRADE_STEP}"),
     };
     let upstream = Upstream { cluster, bucket: is_bucket.then_some(name), ca_config_map, tls_secret };
     let mut fields = serde_json::to_value(pod_fields(&upstream, image))?;
@@ -147,7 +145,7 @@ mod tests {
 
     #[test]
     fn a_sidecar_that_could_not_work_is_not_printed() {
-        assert!(pod(json!({}), 14, "main").unwrap_err().contains("--image"));
+        assert!(pod(json!({}), 14, "main").unwrap_err().contains(UPGRADE_STEP));
         let mutual = json!({"tls": {"secretName": "own", "clientCertificates": {"caSecretName": "ca"}}});
         assert!(pod(mutual, 15, "main").unwrap_err().contains("--tls-secret"));
     }

@@ -12,25 +12,22 @@ fn former_labels() -> Value {
 
 /// Whether the operator tries to disband a pod of a former cluster. Disbanding reads the ring's token, and that read is
 /// made to fail here.
-async fn is_disbanded(seeds: &str, is_deleting: bool) -> bool {
+async fn is_disbanded(is_deleting: bool) -> bool {
     let (api, context) = fixture().await;
     let mut metadata = json!({"name": "sessions-7-0", "namespace": "shop", "labels": former_labels()});
     if is_deleting {
         metadata["deletionTimestamp"] = json!("2027-01-15T08:00:00Z");
     }
-    let containers = json!([{"name": "node", "args": [format!("--seeds=sessions-members.{seeds}.svc:7379")]}]);
-    let pod = json!({"metadata": metadata, "spec": {"containers": containers}, "status": {"podIP": "127.0.0.1"}});
+    let pod = json!({"metadata": metadata, "status": {"podIP": "127.0.0.1"}});
     api.put("/api/v1/namespaces/shop/pods/sessions-7-0", pod);
     api.refuse(axum::http::Method::GET, "sessions-ring-0dd00000-1");
     super::super::disband(&context, "shop", "sessions", None).await.is_err()
 }
 
 #[tokio::test]
-async fn only_terminating_members_of_this_namespace_are_disbanded() {
-    assert!(is_disbanded("shop", true).await);
-    assert!(is_disbanded("$(POD_NAMESPACE)", true).await);
-    assert!(!is_disbanded("shop", false).await, "an orphan still serves its data");
-    assert!(!is_disbanded("original", true).await, "a copy would disband the original");
+async fn only_terminating_members_are_disbanded() {
+    assert!(is_disbanded(true).await);
+    assert!(!is_disbanded(false).await, "an orphan still serves its data");
 }
 
 #[tokio::test]
