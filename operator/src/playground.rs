@@ -89,8 +89,8 @@ pub(crate) struct Playground {
     /// certificate is reloaded within 5 seconds. If the CacheCluster has `spec.tls`, these files replace its Secret.
     #[arg(long, num_args = 2, value_names = ["CERTIFICATE", "KEY"])]
     tls: Vec<PathBuf>,
-    /// The port that clients connect to. Members use the ports after it. If a port is in use, the next free one is
-    /// used.
+    /// The port that clients connect to. The playground also uses ports above it, and the three below it. If a port is
+    /// in use, the next free one is used.
     #[arg(long, default_value_t = 7_000)]
     port: u16,
     /// Let the ports behave like a Service without a sidecar, so that a connection ends with its member.

@@ -50,15 +50,13 @@ pub(crate) enum Change<'a> {
         value: &'a [u8],
         expires_at: Option<UnixMs>,
     },
-    /// Like `Put`, with an extension. This and `Mark` require
-    /// [`Feature::Extensions`](ringmaster_ring::Feature::Extensions).
+    /// Like `Put`, with an extension. This and `Mark` exist since level 8.
     PutExtended {
         value: &'a [u8],
         expires_at: Option<UnixMs>,
         extension: Extension<'a>,
     },
-    /// Like `PutExtended`, for a compressed string. This and `Recompress` require
-    /// [`Feature::Compression`](ringmaster_ring::Feature::Compression).
+    /// Like `PutExtended`, for a compressed string. This and `Recompress` exist since level 14.
     PutCompressed {
         frame: Frame<'a>,
         expires_at: Option<UnixMs>,
@@ -88,8 +86,7 @@ pub(crate) enum Change<'a> {
         field: &'a [u8],
         value: &'a [u8],
     },
-    /// Sets or clears the expiry of a hash field. `HashSet` also clears it. Requires
-    /// [`Feature::ExpiringFields`](ringmaster_ring::Feature::ExpiringFields).
+    /// Sets or clears the expiry of a hash field. `HashSet` also clears it. Exists since level 3.
     HashExpire {
         field: &'a [u8],
         at: Option<UnixMs>,
@@ -106,8 +103,8 @@ pub(crate) enum Change<'a> {
         member: &'a [u8],
     },
     /// Removes the members from one score and member through another, in the set's order. The bounds need not be in the
-    /// set, and the key may be absent, so that it also applies to the part of a set that a scan has sent. Requires
-    /// [`Feature::KeyOperations`](ringmaster_ring::Feature::KeyOperations).
+    /// set, and the key may be absent, so that it also applies to the part of a set that a scan has sent. Exists
+    /// since level 14.
     ZDelRange {
         first: (f64, &'a [u8]),
         last: (f64, &'a [u8]),
@@ -188,12 +185,11 @@ pub(crate) enum Effect<'a> {
         key: &'a [u8],
         change: Change<'a>,
     },
-    /// This and `Swap` require [`Feature::KeyOperations`](ringmaster_ring::Feature::KeyOperations).
+    /// This and `Swap` exist since level 14.
     Transfer(Transfer<'a>),
     /// Swaps two of the databases 0 to 15.
     Swap([Database; 2]),
-    /// How a key was used at another member. It changes no data, and the key may be absent. Requires
-    /// [`Feature::UsageHints`](ringmaster_ring::Feature::UsageHints).
+    /// How a key was used at another member. It changes no data, and the key may be absent. Exists since level 14.
     Usage {
         db: Database,
         key: &'a [u8],
@@ -210,17 +206,16 @@ pub(crate) enum Effect<'a> {
     },
     /// Removes all scripts.
     FlushScripts,
-    /// Changes a bucket's script cache. Requires [`Feature::OneServer`](ringmaster_ring::Feature::OneServer).
+    /// Changes a bucket's script cache. Exists since level 11.
     BucketScripts {
         bucket: BucketId,
         change: CacheChange<'a>,
     },
-    /// Changes the function libraries. `libraries` defines the format. Requires
-    /// [`Feature::Functions`](ringmaster_ring::Feature::Functions).
+    /// Changes the function libraries. `libraries` defines the format. Exists since level 3.
     Libraries {
         change: &'a [u8],
     },
-    /// Requires [`Feature::Compression`](ringmaster_ring::Feature::Compression).
+    /// Exists since level 14.
     Dictionary(Owner, DictionaryChange<'a>),
     /// Deletes the keys of these slots, in one database or in all. It replaces `Flush` when the member holds slots that
     /// its shard does not own.
@@ -237,12 +232,11 @@ pub(crate) enum Effect<'a> {
     /// The ring epoch that the writer knew when it emptied slots.
     KnownRing(RingEpoch),
     /// The shard's position in the replication stream of the Redis or Valkey source that it migrates from.
-    /// `engine::follow` defines the format. Requires [`Feature::Following`](ringmaster_ring::Feature::Following).
+    /// `engine::follow` defines the format. Exists since level 12.
     Source {
         position: &'a [u8],
     },
-    /// Invalidates a database's entries that have this tag, in these slots. Requires
-    /// [`Feature::Extensions`](ringmaster_ring::Feature::Extensions).
+    /// Invalidates a database's entries that have this tag, in these slots. Exists since level 8.
     FlushTag {
         db: Database,
         tag: Tag,
@@ -303,16 +297,16 @@ mod op {
     /// Feature levels 10 to 13 wrote this for migrated keys. Its four bytes do not identify their eviction policy, so
     /// they are skipped.
     pub(super) const RAW_USAGE: u8 = 23;
-    /// Requires `Feature::UsageHints`. The operands are the kind and the count, one byte each, and the idle time in
+    /// Exists since level 14. The operands are the kind and the count, one byte each, and the idle time in
     /// ticks as a varint.
     pub(super) const USAGE: u8 = 24;
-    /// These require `Feature::KeyOperations`. The key of `RENAME` and `COPY` is the destination, and their operands
+    /// These exist since level 14. The key of `RENAME` and `COPY` is the destination, and their operands
     /// are the source's database and name. `SWAP` has no key, and two databases.
     pub(super) const RENAME: u8 = 25;
     pub(super) const COPY: u8 = 26;
     pub(super) const SWAP: u8 = 27;
     pub(super) const Z_DEL_RANGE: u8 = 28;
-    /// These four require `Feature::Compression`. A dictionary's ID has eight bytes, and 0 stands for none.
+    /// These four exist since level 14. A dictionary's ID has eight bytes, and 0 stands for none.
     pub(super) const PUT_COMPRESSED: u8 = 29;
     pub(super) const RECOMPRESS: u8 = 30;
     pub(super) const ADD_DICTIONARY: u8 = 31;
@@ -321,16 +315,16 @@ mod op {
     pub(super) const PINNED_SCRIPT: u8 = 65;
     pub(super) const FLUSH_SCRIPTS: u8 = 66;
     pub(super) const LIBRARIES: u8 = 67;
-    /// Requires `Feature::OneServer`. Eight bytes identify the bucket, and one of the three script operations follows.
+    /// Exists since level 11. Eight bytes identify the bucket, and one of the three script operations follows.
     pub(super) const BUCKET_SCRIPTS: u8 = 68;
-    /// The operations from here on are for slot migrations, and require `Feature::SlotMoves`.
+    /// The operations from here on are for slot migrations, and exist since level 4.
     pub(super) const FLUSH_SLOTS: u8 = 80;
     pub(super) const EMPTY_SLOTS: u8 = 81;
     pub(super) const IMPORT: u8 = 82;
     pub(super) const KNOWN_RING: u8 = 83;
-    /// Requires `Feature::Extensions`.
+    /// Exists since level 8.
     pub(super) const FLUSH_TAG: u8 = 84;
-    /// Requires `Feature::Following`.
+    /// Exists since level 12.
     pub(super) const SOURCE: u8 = 85;
 }
 
