@@ -163,7 +163,7 @@ fn router(counters: Arc<Counters>) -> Router {
     Router::new().route("/readyz", get(|| async { "ok\n" })).route("/metrics", get(metrics))
 }
 
-fn samples(Counters { accepted, open, plain, moved, resumed, lost, unreachable }: &Counters) -> Vec<Sample> {
+fn samples(Counters { accepted, open, plain, moved, resumed, lost, unreachable, .. }: &Counters) -> Vec<Sample> {
     let load = |count: &AtomicU64| count.load(Ordering::Relaxed);
     let counter = |name, help, count| Sample { name, help, value: SampleValue::Counter(load(count)) };
     vec![

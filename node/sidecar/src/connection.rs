@@ -7,31 +7,39 @@
 //! ```
 //!
 //! Nothing is read while the bytes of the last read cannot be passed on, so each direction holds one read at most.
+//! The exception is a member that is retired or may be lost. The sidecar reads ahead of the application then, because
+//! the member's `Move`, or the end of its link, is behind its output.
 
 use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::FutureExt;
-use futures::future::BoxFuture;
-use tokio::io::AsyncWriteExt;
+use futures::future::{BoxFuture, FusedFuture};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+use tokio::net::tcp::ReadHalf;
 use tokio::time::{Instant, Sleep, sleep, timeout};
 
 use crate::frames::{Begin, Greeting, Kind, Purpose};
-use crate::link::{Link, poll_read, poll_write_all};
+use crate::link::{Link, poll_read};
+use crate::memory::{SMALL_BYTES, Share};
+use crate::output::Output;
 use crate::session::{Handover, Session};
 use crate::{DIAL_TIMEOUT, Relay, increment};
 
-/// How long a member that the ring no longer lists may take to answer a `Ping`.
-const PING_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long an idle connection that has lost its member waits for another one.
 const IDLE_DIAL_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often the same input is offered to another member. It may be the reason why links end.
 const OFFERS_MAX: u32 = 2;
+/// The input is not the reason if a link has lasted this long with it.
+const INNOCENT_AFTER: Duration = Duration::from_secs(10);
+/// While memory is scarce, a large input waits this often and this long for some. Then it is sent without being kept.
+const MEMORY_WAITS_MAX: u32 = 40;
+const MEMORY_WAIT: Duration = Duration::from_millis(50);
 /// After `End`, the application's input is discarded for this long. A reset could cost it the last reply.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -39,10 +47,19 @@ struct Connection<'a> {
     relay: &'a Relay,
     address: SocketAddr,
     application: TcpStream,
-    to_application: Vec<u8>,
+    to_application: Output,
     /// The application has closed its sending side.
     is_input_closed: bool,
     link: Link,
+    /// When the session began on this link.
+    began: Instant,
+    /// The ring no longer vouches for the link's member.
+    is_doubted: bool,
+    /// There was no memory to read ahead on this link, so the end of the link may hide a failed move.
+    is_behind: bool,
+    memory: Share<'a>,
+    /// How often the input has waited for memory, and the end of the current wait.
+    memory_wait: Option<(u32, Pin<Box<Sleep>>)>,
     session: Session,
     next: Next<'a>,
     former: Option<Former>,
@@ -82,9 +99,14 @@ pub(crate) async fn run(relay: &Relay, application: TcpStream, link: Link) -> io
         relay,
         address: application.local_addr()?,
         application,
-        to_application: Vec::new(),
+        to_application: Output::default(),
         is_input_closed: false,
         link,
+        began: Instant::now(),
+        is_doubted: false,
+        is_behind: false,
+        memory: Share::new(&relay.counters.held_bytes),
+        memory_wait: None,
         session: Session::default(),
         next: Next::None,
         former: None,
@@ -104,13 +126,15 @@ pub(crate) async fn run(relay: &Relay, application: TcpStream, link: Link) -> io
             break;
         }
     }
-    Box::pin(connection.close()).await
+    Box::pin(connection.close()).await;
+    Ok(())
 }
 
 impl Connection<'_> {
     /// Starts the session on a new link.
     fn begin(&mut self, doubtful: &[u8]) {
-        self.session = Session::with_ticket(std::mem::take(&mut self.session.ticket));
+        self.session.restart();
+        (self.began, self.is_behind) = (Instant::now(), false);
         let has_former = self.former.as_ref().is_some_and(|former| former.is_carrying);
         let begin = Begin { doubtful_bytes: doubtful.len(), has_former, ticket: &self.session.ticket };
         self.link.send(Kind::Begin, &begin.payload());
@@ -121,17 +145,17 @@ impl Connection<'_> {
         let members = &self.relay.members;
         let process = self.link.process;
         loop {
-            tokio::select! {
+            self.is_doubted = false;
+            let silence_max = tokio::select! {
                 biased;
                 outcome = poll_fn(|cx| self.poll(cx)) => return outcome,
-                () = members.until_unlisted(process) => {}
-            }
-            self.link.was_heard = false;
+                silence_max = members.until_doubted(process) => silence_max,
+            };
+            (self.is_doubted, self.link.was_heard) = (true, false);
             self.link.send(Kind::Ping, &[]);
-            match timeout(PING_TIMEOUT, poll_fn(|cx| self.poll(cx))).await {
+            match timeout(silence_max, poll_fn(|cx| self.poll(cx))).await {
                 Ok(outcome) => return outcome,
-                // While the application does not read, neither does the sidecar.
-                Err(_) if self.link.was_heard || !self.to_application.is_empty() => {}
+                Err(_) if self.link.was_heard => {}
                 Err(_) => return Outcome::Lost,
             }
         }
@@ -149,8 +173,10 @@ impl Connection<'_> {
             }
             let Ok(has_output) = has_output else { return Poll::Ready(Outcome::Lost) };
             self.prepare_move(cx);
+            let was_broken = self.link.is_broken();
             let Some(has_input) = self.send(cx) else { return Poll::Ready(Outcome::InputLost) };
-            if !has_output && !has_input {
+            self.memory.set(self.to_application.held_bytes() + self.link.held_bytes() + self.session.held_bytes());
+            if !has_output && !has_input && self.link.is_broken() == was_broken {
                 return Poll::Pending;
             }
         }
@@ -159,18 +185,26 @@ impl Connection<'_> {
     /// Passes the member's output on. Returns whether there was any. Fails if the link has ended.
     fn receive(&mut self, cx: &mut Context<'_>) -> io::Result<bool> {
         if !self.flush_output(cx) {
-            return Ok(false);
+            if !self.is_doubted && !self.link.is_broken() {
+                return Ok(false);
+            }
+            if !self.memory.may_read_ahead() {
+                // A link that is not read does not count as silent.
+                (self.is_behind, self.link.was_heard) = (true, true);
+                return if self.link.is_broken() { Err(io::ErrorKind::BrokenPipe.into()) } else { Ok(false) };
+            }
         }
-        let Self { link, session, to_application, .. } = self;
-        let received = link.poll_receive(cx, |kind, payload| session.receive(kind, payload, to_application))?;
+        let Self { link, session, to_application, memory, .. } = self;
+        link.limit_to(memory);
+        let received = link.poll_receive(cx, |kind, payload| session.receive(kind, payload, to_application.end()))?;
         Ok(received.is_ready())
     }
 
     /// Returns whether all output is written. If the application has gone, its requests are still executed.
     fn flush_output(&mut self, cx: &mut Context<'_>) -> bool {
-        let written = poll_write_all(&mut self.application, &mut self.to_application, cx);
+        let written = self.to_application.poll_flush(&mut self.application, cx);
         if let Poll::Ready(Err(_)) = written {
-            self.to_application = Vec::new();
+            self.to_application = Output::default();
         }
         written.is_ready()
     }
@@ -195,7 +229,7 @@ impl Connection<'_> {
 
     /// Passes input on to the member. Returns whether there was any, or `None` if some is lost.
     fn send(&mut self, cx: &mut Context<'_>) -> Option<bool> {
-        let Self { application, is_input_closed, link, session, former, .. } = self;
+        let Self { is_input_closed, link, session, former, .. } = self;
         let has_room = link.flush(cx);
         if let Some(Former { link: former_link, handover, is_carrying, silence }) = former {
             if std::mem::take(&mut session.should_release) || !*is_carrying || *is_input_closed {
@@ -234,11 +268,32 @@ impl Connection<'_> {
             link.finish();
             return Some(true);
         }
-        let read = poll_read(application, cx, |bytes| {
-            *is_input_closed = bytes.is_empty();
-            send_input(link, session, bytes);
+        if self.waits_for_memory(cx) {
+            return Some(false);
+        }
+        let read = poll_read(&mut self.application, cx, self.memory.read_bytes_max(), |bytes| {
+            self.is_input_closed = bytes.is_empty();
+            send_input(&mut self.link, &mut self.session, bytes);
         });
         Some(read.is_ready())
+    }
+
+    /// Whether further input must wait, because there is no memory to keep it. The wait is limited, since the memory
+    /// may be full of requests that cannot be answered without their rest.
+    fn waits_for_memory(&mut self, cx: &mut Context<'_>) -> bool {
+        if self.memory.is_scarce() && self.session.kept_bytes() > SMALL_BYTES {
+            let (waits, timer) = self.memory_wait.get_or_insert_with(|| (0, Box::pin(sleep(MEMORY_WAIT))));
+            while *waits < MEMORY_WAITS_MAX && self.session.has_all_unanswered() {
+                if timer.as_mut().poll(cx).is_pending() {
+                    return true;
+                }
+                *waits += 1;
+                timer.as_mut().reset(Instant::now() + MEMORY_WAIT);
+            }
+            self.session.forget_input();
+        }
+        self.memory_wait = None;
+        false
     }
 
     /// Continues at the next member after a `Handover`, and returns whether it could.
@@ -257,52 +312,74 @@ impl Connection<'_> {
     /// Offers the session to another member after its link was lost, and returns whether it could.
     async fn resume(&mut self) -> bool {
         self.link.abort();
-        let Some(unanswered) = self.session.take_unanswered().filter(|_| self.link.is_between_frames()) else {
-            return false;
-        };
-        let is_same_input = !unanswered.is_empty() && !self.session.has_answered_any();
-        self.offers = if is_same_input { self.offers + 1 } else { u32::from(!unanswered.is_empty()) };
+        let is_whole = self.link.is_between_frames() && !self.is_behind;
+        let Some(unanswered) = self.session.take_unanswered().filter(|_| is_whole) else { return false };
+        let is_suspect =
+            !unanswered.is_empty() && !self.session.has_answered_any() && self.began.elapsed() < INNOCENT_AFTER;
+        self.offers = if is_suspect { self.offers + 1 } else { u32::from(!unanswered.is_empty()) };
         if self.offers > OFFERS_MAX {
             return false;
         }
         self.next = Next::None;
-        // The last replies of the lost member must not wait for the next one.
-        drop(self.application.try_write(&self.to_application).map(|count| self.to_application.drain(..count)));
-        let relay = self.relay;
-        let application = &self.application;
         let greeting = Greeting { purpose: Purpose::Serve, address: self.address };
-        let is_idle = unanswered.is_empty();
-        let patience = async {
-            let mut first = [0];
-            if !is_idle || matches!(timeout(IDLE_DIAL_TIMEOUT, application.peek(&mut first)).await, Ok(Ok(1))) {
-                sleep(DIAL_TIMEOUT).await;
-                relay.give_up();
-            }
+        let is_idle = unanswered.is_empty() && !self.session.listens;
+        let Self { relay, application, to_application, .. } = self;
+        let (mut input, mut output) = application.split();
+        // The last replies of the lost member must not wait for the next one.
+        let written = poll_fn(|cx| to_application.poll_flush(&mut output, cx)).then(|_| std::future::pending());
+        let link = tokio::select! {
+            link = redial(relay, greeting, is_idle, &mut input) => link,
+            never = written => never,
         };
-        self.link = tokio::select! {
-            link = relay.dialer.accepted_link(greeting) => link,
-            () = patience => return false,
-        };
+        let Some(link) = link else { return false };
+        self.link = link;
         if let Some(former) = &mut self.former {
             former.is_carrying = false;
         }
         self.begin(&unanswered);
-        increment(&relay.counters.resumed);
+        increment(&self.relay.counters.resumed);
         true
     }
 
-    async fn close(self) -> io::Result<()> {
-        let Self { mut application, to_application, link, next, former, .. } = self;
-        drop((link, next, former));
+    async fn close(self) {
+        let Self { mut application, mut to_application, link, session, next, former, mut memory, .. } = self;
+        drop((link, session, next, former));
+        memory.set(to_application.held_bytes());
         let (mut input, mut output) = application.split();
-        let mut sink = tokio::io::sink();
         let written = async {
-            output.write_all(&to_application).await?;
+            poll_fn(|cx| to_application.poll_flush(&mut output, cx)).await?;
             output.shutdown().await
         };
-        let (written, _) = tokio::join!(written, timeout(DISCARD_TIMEOUT, tokio::io::copy(&mut input, &mut sink)));
-        written
+        let mut written = pin!(written.fuse());
+        let mut sink = tokio::io::sink();
+        tokio::select! {
+            _ = timeout(DISCARD_TIMEOUT, tokio::io::copy(&mut input, &mut sink)) => {}
+            () = written.as_mut().then(|_| std::future::pending()) => {}
+        }
+        // An application that still sends, and does not read, gets a reset. It would otherwise wait for ever.
+        if !written.is_terminated() {
+            tokio::select! {
+                _ = written => {}
+                Ok(_) = input.read_u8() => {}
+            }
+        }
     }
+}
+
+/// Dials until a member accepts the connection. An idle one takes its turn, and may wait long, until it has input.
+async fn redial(relay: &Relay, greeting: Greeting, is_idle: bool, input: &mut ReadHalf<'_>) -> Option<Link> {
+    if is_idle {
+        let in_turn = async {
+            let _permit = relay.idle_dials.acquire().await;
+            relay.dialer.accepted_link(greeting).await
+        };
+        let mut first = [0];
+        tokio::select! {
+            link = in_turn => return Some(link),
+            peeked = timeout(IDLE_DIAL_TIMEOUT, input.peek(&mut first)) => matches!(peeked, Ok(Ok(1))).then_some(())?,
+        }
+    }
+    relay.in_time(relay.dialer.accepted_link(greeting)).await.ok()
 }
 
 fn send_input(link: &mut Link, session: &mut Session, bytes: &[u8]) {

@@ -5,11 +5,13 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use futures::FutureExt;
 use futures::stream::{FuturesUnordered, StreamExt};
 use rustls::pki_types::ServerName;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, lookup_host};
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_rustls::TlsConnector;
 
@@ -21,6 +23,8 @@ use crate::{DIAL_TIMEOUT, Target};
 const QUICK_INTERVAL: Duration = Duration::from_millis(100);
 const QUICK_ATTEMPTS: u32 = 16;
 const INTERVAL_MAX: Duration = Duration::from_secs(1);
+/// How many attempts, of all connections, may race one that is already under way.
+const EXTRA_ATTEMPTS_MAX: usize = 256;
 /// A name is looked up again after this time, or after the shorter one if attempts fail.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(30);
 const LOOKUP_INTERVAL_MIN: Duration = Duration::from_secs(1);
@@ -37,6 +41,7 @@ pub(crate) struct Dialer {
     target: Target,
     names: Arc<Mutex<Lookup>>,
     failure: Mutex<Failure>,
+    extra_attempts: Semaphore,
 }
 
 /// The last lookup of the target's name. Connections never wait for a later one, since the DNS server may have been
@@ -55,7 +60,12 @@ struct Failure {
 
 impl Dialer {
     pub(crate) fn new(target: Target) -> Self {
-        Self { target, names: Arc::default(), failure: Mutex::default() }
+        Self {
+            target,
+            names: Arc::default(),
+            failure: Mutex::default(),
+            extra_attempts: Semaphore::new(EXTRA_ATTEMPTS_MAX),
+        }
     }
 
     /// Dials until a member answers the greeting.
@@ -88,27 +98,37 @@ impl Dialer {
         }
     }
 
+    /// One attempt at a time waits long, in case its member is only slow. Short extra ones look for another member.
     async fn race<T, F: Future<Output = io::Result<T>>>(&self, attempt: impl Fn(u32) -> F) -> T {
         let mut attempts = FuturesUnordered::new();
-        let mut started = 0_u32;
+        let mut long_attempts = 0_u32;
         let mut next = Instant::now();
         let mut address = None;
         let mut has_new_address = || std::mem::replace(&mut address, (self.target.address)()) != address;
+        let mut round = 0_u32;
         loop {
+            let interval = (QUICK_INTERVAL * round.saturating_sub(QUICK_ATTEMPTS - 1).max(1)).min(INTERVAL_MAX);
+            let is_long = !self.target.is_service && has_new_address() || long_attempts == 0;
             // A second attempt at the same member would only add to the load of a slow path, such as a port forwarding.
-            if self.target.is_service || has_new_address() || attempts.is_empty() {
-                attempts.push(timeout(DIAL_TIMEOUT, attempt(started)));
+            let permit = (!is_long && self.target.is_service).then(|| self.extra_attempts.try_acquire().ok()).flatten();
+            if is_long || permit.is_some() {
+                let limited = timeout(if is_long { DIAL_TIMEOUT } else { interval * 5 / 2 }, attempt(round));
+                attempts.push(limited.map(move |outcome| (outcome, permit)));
+                long_attempts += u32::from(is_long);
             }
-            started = started.saturating_add(1);
-            next += (QUICK_INTERVAL * started.saturating_sub(QUICK_ATTEMPTS).max(1)).min(INTERVAL_MAX);
+            round = round.saturating_add(1);
+            next += interval;
             loop {
                 tokio::select! {
                     biased;
-                    Some(outcome) = attempts.next() => match outcome {
-                        Ok(Ok(opened)) => return opened,
-                        Ok(Err(error)) => lock(&self.failure).last = Some(error),
-                        Err(_) => {}
-                    },
+                    Some((outcome, permit)) = attempts.next() => {
+                        long_attempts -= u32::from(permit.is_none());
+                        match outcome {
+                            Ok(Ok(opened)) => return opened,
+                            Ok(Err(error)) => lock(&self.failure).last = Some(error),
+                            Err(_) => {}
+                        }
+                    }
                     () = sleep_until(next) => break,
                 }
             }
@@ -206,5 +226,26 @@ mod tests {
         assert_eq!(attempts(false, String::new).await, 1);
         let began = Instant::now();
         assert_eq!(attempts(false, move || (began.elapsed() > QUICK_INTERVAL).to_string()).await, 2);
+    }
+
+    /// The most attempts that are under way at a time while this many connections dial a silent member.
+    async fn attempts_max(connections: usize) -> usize {
+        let dialer = Dialer::new(Target { address: Box::new(|| None), is_service: true, tls: None, is_plain: false });
+        let sockets = Arc::new(());
+        let most = Cell::new(0);
+        let attempt = |_| {
+            let socket = Arc::clone(&sockets);
+            most.set(most.get().max(Arc::strong_count(&sockets) - 1));
+            std::future::pending().map(move |()| Ok(socket))
+        };
+        let races = futures::future::join_all((0..connections).map(|_| dialer.race(attempt)));
+        timeout(DIAL_TIMEOUT * 2, races).await.unwrap_err();
+        most.get()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_silent_member_costs_a_few_sockets_for_each_connection_and_a_limited_number_for_all() {
+        assert_eq!(attempts_max(1).await, 4);
+        assert_eq!(attempts_max(1_000).await, 1_000 + EXTRA_ATTEMPTS_MAX);
     }
 }

@@ -97,11 +97,16 @@ pub enum Kind {
     Release = 15,
     /// From the member, twice a second: the processes that serve clients, eight bytes each. Empty if unchanged.
     Members = 16,
+    /// From the member, with each `Ticket`: one byte, 1 if the application expects messages or invalidations.
+    Listens = 17,
+    /// From the member, with each `Members` that is not empty: those of its processes that are retired. Each of them
+    /// sends a frame on every link at least twice a second.
+    Retired = 18,
 }
 
 impl Kind {
     /// Sorted by number.
-    const ALL: [Self; 16] = [
+    const ALL: [Self; 18] = [
         Self::Welcome,
         Self::Begin,
         Self::Data,
@@ -118,6 +123,8 @@ impl Kind {
         Self::Carry,
         Self::Release,
         Self::Members,
+        Self::Listens,
+        Self::Retired,
     ];
 
     /// Whether only the bytes matter, and not how they are split into frames.
@@ -188,6 +195,8 @@ impl From<InvalidFrame> for std::io::Error {
 pub struct Decoder {
     /// The longest payload of such a frame.
     pub bytes_max: usize,
+    /// A longer [`Kind::Ticket`] is skipped, and passed on without its payload.
+    pub ticket_bytes_max: usize,
     /// The current frame's kind, and how many of its bytes are still to come. `None` while `partial` is a header.
     current: Option<(Option<Kind>, usize)>,
     partial: Vec<u8>,
@@ -195,7 +204,7 @@ pub struct Decoder {
 
 impl Default for Decoder {
     fn default() -> Self {
-        Self { bytes_max: Begin::BYTES_MAX, current: None, partial: Vec::new() }
+        Self { bytes_max: Begin::BYTES_MAX, ticket_bytes_max: TICKET_BYTES_MAX, current: None, partial: Vec::new() }
     }
 }
 
@@ -215,6 +224,10 @@ impl Decoder {
                 None => match self.take_header(&mut bytes) {
                     None => break,
                     Some((Some(kind), len)) if !kind.is_stream() && len > self.bytes_max => return Err(InvalidFrame),
+                    Some((Some(Kind::Ticket), len)) if len > self.ticket_bytes_max => {
+                        handle(Kind::Ticket, &[])?;
+                        (None, len)
+                    }
                     Some(header) => header,
                 },
             };
@@ -242,9 +255,11 @@ impl Decoder {
         self.current.is_none() && self.partial.is_empty()
     }
 
+    /// A ticket counts in full from its header on.
     #[must_use]
     pub fn held_bytes(&self) -> usize {
-        self.partial.capacity()
+        let announced = if let Some((Some(Kind::Ticket), missing)) = self.current { missing } else { 0 };
+        self.partial.capacity().max(self.partial.len() + announced)
     }
 
     fn take_header(&mut self, bytes: &mut &[u8]) -> Option<(Option<Kind>, usize)> {
@@ -317,7 +332,7 @@ mod tests {
         assert_eq!(
             names.join(" "),
             "1Welcome 2Begin 3Data 4Ack 5Ticket 6End 7Ping 8Pong 9Move 10Ready 11Handover 12Stop 13Return 14Carry \
-             15Release 16Members"
+             15Release 16Members 17Listens 18Retired"
         );
     }
 

@@ -9,11 +9,15 @@ mod dial;
 pub mod frames;
 mod link;
 mod members;
+mod memory;
+mod output;
 mod session;
+#[cfg(test)]
+mod tests;
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
@@ -34,6 +38,8 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// How many connections dial at a time in order to move.
 const MOVES_MAX: usize = 32;
+/// How many idle connections dial at a time after their member is lost.
+const IDLE_DIALS_MAX: usize = 128;
 
 /// Where a relay sends its connections.
 pub struct Target {
@@ -61,6 +67,8 @@ pub struct Counters {
     pub lost: AtomicU64,
     /// Connections that were closed because no member accepted a link in time.
     pub unreachable: AtomicU64,
+    /// What the connections hold in their buffers.
+    pub held_bytes: AtomicUsize,
 }
 
 /// Listens with room for a whole pool of connections that open at once.
@@ -80,7 +88,8 @@ pub async fn serve(listeners: Vec<TcpListener>, target: Target, counters: Arc<Co
     let dialer = Dialer::new(target);
     let members = Members::default();
     let moves = Semaphore::new(MOVES_MAX);
-    let relay = Arc::new(Relay { dialer, members, moves, counters, is_plain, refusal: Once::new() });
+    let idle_dials = Semaphore::new(IDLE_DIALS_MAX);
+    let relay = Arc::new(Relay { dialer, members, moves, idle_dials, counters, is_plain, refusal: Once::new() });
     tokio::join!(join_all(listeners.iter().map(|listener| relay.accept(listener))), relay.members.watch(&relay.dialer));
 }
 
@@ -89,6 +98,7 @@ struct Relay {
     dialer: Dialer,
     members: Members,
     moves: Semaphore,
+    idle_dials: Semaphore,
     counters: Arc<Counters>,
     is_plain: bool,
     /// Logs the first refused greeting.
@@ -139,12 +149,11 @@ impl Relay {
     }
 
     async fn in_time<T>(&self, dial: impl Future<Output = T>) -> io::Result<T> {
-        Ok(timeout(DIAL_TIMEOUT, dial).await.inspect_err(|_| self.give_up())?)
-    }
-
-    fn give_up(&self) {
-        increment(&self.counters.unreachable);
-        self.dialer.report_failure();
+        let give_up = |_: &_| {
+            increment(&self.counters.unreachable);
+            self.dialer.report_failure();
+        };
+        Ok(timeout(DIAL_TIMEOUT, dial).await.inspect_err(give_up)?)
     }
 }
 

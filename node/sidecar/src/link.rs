@@ -12,6 +12,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 
 use crate::frames::{CHUNK_BYTES_MAX, Decoder, InvalidFrame, Kind};
+use crate::memory::Share;
 
 /// An empty buffer that is larger than this is freed: most connections are idle most of the time.
 pub(crate) const IDLE_BYTES_MAX: usize = 512;
@@ -45,6 +46,7 @@ pub(crate) struct Link {
     /// Identifies the member's process.
     pub(crate) process: u64,
     decoder: Decoder,
+    read_bytes_max: usize,
     output: Vec<u8>,
     sending: Sending,
     /// Whether any byte has arrived since this was last cleared.
@@ -56,8 +58,9 @@ enum Sending {
     Open,
     /// The sending side is shut down once the output is written.
     Finishing,
-    /// The sending side is shut down or broken. The member's last frames can still be read.
-    Over,
+    Finished,
+    /// A write has failed. The member's last frames can still be read.
+    Broken,
 }
 
 impl Link {
@@ -66,6 +69,7 @@ impl Link {
             stream,
             process,
             decoder: Decoder::default(),
+            read_bytes_max: CHUNK_BYTES_MAX,
             output: Vec::new(),
             sending: Sending::Open,
             was_heard: false,
@@ -92,17 +96,36 @@ impl Link {
         drop(SockRef::from(self.stream.socket()).set_linger(Some(Duration::ZERO)));
     }
 
+    pub(crate) fn is_broken(&self) -> bool {
+        self.sending == Sending::Broken
+    }
+
+    pub(crate) fn held_bytes(&self) -> usize {
+        self.output.capacity() + self.decoder.held_bytes()
+    }
+
+    /// Makes the next reads fit the memory that is left.
+    pub(crate) fn limit_to(&mut self, memory: &Share<'_>) {
+        self.read_bytes_max = memory.read_bytes_max();
+        self.decoder.ticket_bytes_max = memory.ticket_bytes_max();
+    }
+
     pub(crate) fn is_between_frames(&self) -> bool {
         self.decoder.is_between_frames()
     }
 
     /// Writes the queued frames. Returns whether the link can take more now.
     pub(crate) fn flush(&mut self, cx: &mut Context<'_>) -> bool {
-        let flushed = if self.sending == Sending::Over { return false } else { self.poll_flush(cx) };
-        if matches!(flushed, Poll::Ready(Err(_))) || flushed.is_ready() && self.sending == Sending::Finishing {
-            (self.sending, self.output) = (Sending::Over, Vec::new());
+        if matches!(self.sending, Sending::Finished | Sending::Broken) {
+            return false;
         }
-        flushed.is_ready() && self.sending == Sending::Open
+        let Poll::Ready(flushed) = self.poll_flush(cx) else { return false };
+        if flushed.is_err() {
+            (self.sending, self.output) = (Sending::Broken, Vec::new());
+        } else if self.sending == Sending::Finishing {
+            self.sending = Sending::Finished;
+        }
+        self.sending == Sending::Open
     }
 
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -117,8 +140,8 @@ impl Link {
         cx: &mut Context<'_>,
         handle: impl FnMut(Kind, &[u8]) -> Result<(), InvalidFrame>,
     ) -> Poll<io::Result<()>> {
-        let Self { stream, decoder, was_heard, .. } = self;
-        poll_read(stream, cx, |bytes| {
+        let Self { stream, decoder, read_bytes_max, was_heard, .. } = self;
+        poll_read(stream, cx, *read_bytes_max, |bytes| {
             *was_heard = true;
             if bytes.is_empty() { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(decoder.feed(bytes, handle)?) }
         })
@@ -129,10 +152,11 @@ impl Link {
 pub(crate) fn poll_read<T>(
     stream: &mut (impl AsyncRead + Unpin),
     cx: &mut Context<'_>,
+    bytes_max: usize,
     take: impl FnOnce(&[u8]) -> T,
 ) -> Poll<T> {
     SCRATCH.with_borrow_mut(|scratch| {
-        let mut buffer = ReadBuf::new(scratch);
+        let mut buffer = ReadBuf::new(scratch.split_at_mut(bytes_max.min(CHUNK_BYTES_MAX)).0);
         Pin::new(stream).poll_read(cx, &mut buffer).map(|_| take(buffer.filled()))
     })
 }

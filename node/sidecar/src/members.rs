@@ -18,11 +18,21 @@ use crate::link::Link;
 const SILENCE_MAX: Duration = Duration::from_secs(1);
 /// The pause after a member without support for frames was reached.
 const REFUSAL_PAUSE: Duration = Duration::from_secs(2);
+/// How long a member that the ring no longer lists may take to answer a `Ping`.
+const UNLISTED_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a retired member may be silent. The ring does not notice when one is lost.
+const RETIRED_TIMEOUT: Duration = Duration::from_millis(1_500);
+
+#[derive(Default)]
+struct Processes {
+    /// Empty while they are unknown.
+    serving: Vec<u64>,
+    retired: Vec<u64>,
+}
 
 #[derive(Default)]
 pub(crate) struct Members {
-    /// The processes that serve. Empty while they are unknown.
-    serving: watch::Sender<Vec<u64>>,
+    processes: watch::Sender<Processes>,
     /// The relay's own address, once a member has accepted one of its links.
     address: OnceLock<SocketAddr>,
     is_needed: Notify,
@@ -35,10 +45,14 @@ impl Members {
         self.is_needed.notify_one();
     }
 
-    /// Completes once the list is known, and lacks this process.
-    pub(crate) async fn until_unlisted(&self, process: u64) {
-        let mut serving = self.serving.subscribe();
-        drop(serving.wait_for(|serving| !serving.is_empty() && !serving.contains(&process)).await);
+    /// Completes once the ring no longer vouches for this process. Returns how long the process may be silent.
+    pub(crate) async fn until_doubted(&self, process: u64) -> Duration {
+        let is_doubted = |Processes { serving, retired }: &Processes| {
+            retired.contains(&process) || !serving.is_empty() && !serving.contains(&process)
+        };
+        let mut processes = self.processes.subscribe();
+        let is_retired = processes.wait_for(is_doubted).await.is_ok_and(|known| known.retired.contains(&process));
+        if is_retired { RETIRED_TIMEOUT } else { UNLISTED_TIMEOUT }
     }
 
     pub(crate) async fn watch(&self, dialer: &Dialer) {
@@ -49,7 +63,7 @@ impl Members {
             loop {
                 match dialer.link(Greeting { purpose: Purpose::Watch, address }).await {
                     Ok(link) => self.follow(link).await,
-                    Err(Refused) if self.serving.receiver_count() > 0 => sleep(REFUSAL_PAUSE).await,
+                    Err(Refused) if self.processes.receiver_count() > 0 => sleep(REFUSAL_PAUSE).await,
                     Err(Refused) => break,
                 }
             }
@@ -58,8 +72,11 @@ impl Members {
 
     async fn follow(&self, mut link: Link) {
         let update = |kind: Kind, payload: &[u8]| {
-            if kind == Kind::Members && !payload.is_empty() {
-                self.serving.send_replace(payload.as_chunks().0.iter().copied().map(u64::from_be_bytes).collect());
+            let listed = || payload.as_chunks().0.iter().copied().map(u64::from_be_bytes).collect();
+            match kind {
+                Kind::Members if !payload.is_empty() => self.processes.send_modify(|known| known.serving = listed()),
+                Kind::Retired => self.processes.send_modify(|known| known.retired = listed()),
+                _ => {}
             }
             Ok(())
         };

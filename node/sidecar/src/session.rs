@@ -10,6 +10,10 @@ pub(crate) struct Session {
     /// The ticket of the last `Ack`, and the one for the next.
     pub(crate) ticket: Vec<u8>,
     next_ticket: Option<Vec<u8>>,
+    /// There was no memory for the ticket of the last `Ack`.
+    lacks_ticket: bool,
+    /// The application expects messages or invalidations, so it misses something while it has no member.
+    pub(crate) listens: bool,
     /// How much input was sent on this link, and how much of it is answered.
     sent: u64,
     answered: u64,
@@ -34,8 +38,26 @@ pub(crate) struct Handover {
 }
 
 impl Session {
-    pub(crate) fn with_ticket(ticket: Vec<u8>) -> Self {
-        Self { ticket, ..Self::default() }
+    /// Forgets all that belongs to the last link.
+    pub(crate) fn restart(&mut self) {
+        *self = Self { ticket: std::mem::take(&mut self.ticket), listens: self.listens, ..Self::default() };
+    }
+
+    pub(crate) fn held_bytes(&self) -> usize {
+        self.kept.capacity() + self.ticket.capacity() + self.next_ticket.as_ref().map_or(0, Vec::capacity)
+    }
+
+    pub(crate) fn kept_bytes(&self) -> usize {
+        self.kept.len()
+    }
+
+    pub(crate) fn has_all_unanswered(&self) -> bool {
+        self.kept.len() as u64 == self.sent - self.answered
+    }
+
+    /// Frees the kept input. The session cannot be resumed until that input is answered.
+    pub(crate) fn forget_input(&mut self) {
+        self.kept = VecDeque::new();
     }
 
     /// Records input that is sent to the member.
@@ -58,6 +80,7 @@ impl Session {
             }
             Kind::Ack => self.acknowledge(frames::number(payload)?)?,
             Kind::Ticket => self.next_ticket = Some(payload.to_vec()),
+            Kind::Listens => self.listens = payload == [1],
             Kind::Move => self.should_move = true,
             Kind::Release => self.should_release = true,
             Kind::End => self.has_ended = true,
@@ -71,11 +94,11 @@ impl Session {
         self.answered > 0
     }
 
-    /// The input that another member would have to answer. `None` if some of it is no longer kept, or if the
-    /// application has a part of its replies.
+    /// The input that another member would have to answer. `None` if some of it is no longer kept, or the ticket, or
+    /// if the application has a part of its replies.
     pub(crate) fn take_unanswered(&mut self) -> Option<Vec<u8>> {
-        let is_whole = self.kept.len() as u64 == self.sent - self.answered;
-        (is_whole && !self.is_amid_reply).then(|| std::mem::take(&mut self.kept).into())
+        (self.has_all_unanswered() && !self.lacks_ticket && !self.is_amid_reply)
+            .then(|| std::mem::take(&mut self.kept).into())
     }
 
     fn acknowledge(&mut self, answered: u64) -> Result<(), InvalidFrame> {
@@ -85,7 +108,7 @@ impl Session {
             self.kept = VecDeque::new();
         }
         if let Some(ticket) = self.next_ticket.take() {
-            self.ticket = ticket;
+            (self.lacks_ticket, self.ticket) = (ticket.is_empty(), ticket);
         }
         (self.answered, self.is_amid_reply) = (answered, false);
         Ok(())
@@ -125,6 +148,9 @@ mod tests {
         assert_eq!(after(b"abc", &[ticket]), (Some(b"abc".to_vec()), vec![]));
         assert_eq!(after(b"abc", &[reply, ticket, ack]), (Some(b"c".to_vec()), b"t".to_vec()));
         assert_eq!(after(b"abc", &[reply, ack, reply]).0, None);
+        let skipped = (Kind::Ticket, &b""[..]);
+        assert_eq!(after(b"abc", &[ticket, ack, skipped, ack]).0, None);
+        assert_eq!(after(b"abc", &[skipped, ack, ticket, ack]).0, Some(b"c".to_vec()));
         let long = vec![7; DOUBTFUL_BYTES_MAX + 2];
         assert_eq!(after(&long, &[]).0, None);
         assert_eq!(after(&long, &[reply, ack]).0, Some(long[2..].to_vec()));
