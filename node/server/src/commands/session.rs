@@ -324,12 +324,14 @@ fn is_valid_name(text: &[u8]) -> bool {
     text.iter().all(|byte| (b'!'..=b'~').contains(byte))
 }
 
+const INVALID_NAME: &str = "ERR Client names cannot contain spaces, newlines or special characters.";
+
 fn set_name(client: &Client, name: &[u8], reply: &mut ReplyBuf) -> bool {
     let is_valid = is_valid_name(name);
     if is_valid {
         client.names.lock().name = String::from_utf8_lossy(name).into_owned();
     } else {
-        reply.error("ERR Client names cannot contain spaces, newlines or special characters.");
+        reply.error(INVALID_NAME);
     }
     is_valid
 }

@@ -4,12 +4,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ringmaster_engine::Protocol;
+use ringmaster_engine::{CommandSpec, Handler, Protocol};
 use ringmaster_ring::RingEpoch;
 use serde::{Deserialize, Serialize};
 
 use super::pool::Sharing;
 use crate::net::requests::Requests;
+use crate::routing::scope::is_subscription_command;
 use crate::state::acl::{Acl, DEFAULT};
 use crate::state::pubsub::{Kind, Name, push_head, subscription_of};
 
@@ -68,6 +69,12 @@ impl ConnectionState {
     /// Whether a command may change the connection's state. If so, the request must be recorded once it is answered.
     pub(crate) fn is_affected_by(name: &[u8]) -> bool {
         matches!(name, b"auth" | b"client" | b"hello" | b"select")
+    }
+
+    /// Whether a queued command may change the connection's state once EXEC runs it.
+    pub(crate) fn is_affected_when_queued(spec: &CommandSpec) -> bool {
+        Self::is_affected_by(spec.name.as_bytes())
+            || matches!(spec.handler, Handler::Session(command) if is_subscription_command(command))
     }
 
     /// Records a request that was answered without an error.

@@ -95,6 +95,10 @@ pub(crate) struct SessionTransfer {
     pub(crate) mode: ReplyMode,
     /// A transaction that the client began here. The client already has the replies to these requests.
     pub(crate) begun: Requests,
+    /// One of its requests was refused.
+    pub(crate) is_aborted: bool,
+    /// One of its requests changes the connection's state.
+    pub(crate) has_queued_state: bool,
     /// The client's subscriptions at this member. They end shortly after the primary has them.
     pub(crate) subscriptions: Option<Box<Subscriptions>>,
 }
@@ -103,7 +107,7 @@ pub(crate) struct SessionTransfer {
 /// connection.
 pub(crate) async fn run(parts: Parts) -> Option<ResumedConnection> {
     let Parts { thread, stream, registration, input, limits, transfer, waits_until, mut temporary, sidecar } = parts;
-    let SessionTransfer { state, mode, begun, subscriptions } = transfer;
+    let SessionTransfer { state, mode, begun, is_aborted, has_queued_state, subscriptions } = transfer;
     let in_transaction = begun.replies() > 0;
     let watches = state.has_lost_watch() || temporary.as_ref().is_some_and(|temporary| temporary.watches);
     let overlap = subscriptions.map(|here| Overlap::with(None, Some(here)));
@@ -130,6 +134,7 @@ pub(crate) async fn run(parts: Parts) -> Option<ResumedConnection> {
         unsent: 0,
         in_transaction,
         is_queueing: in_transaction,
+        has_queued_state,
         watches,
         ending: false,
         is_input_closed: false,
@@ -140,7 +145,7 @@ pub(crate) async fn run(parts: Parts) -> Option<ResumedConnection> {
         reply_timeout: None,
         close_timer: None,
         temporary,
-        sidecar: sidecar.map(sidecar::WithSidecar::new),
+        sidecar: sidecar.map(|sidecar| sidecar::WithSidecar::new(sidecar, is_aborted)),
     };
     forward.take_mail();
     let mut rings = forward.thread.shared.rings.get().cloned();
@@ -230,6 +235,8 @@ struct PinnedConnection {
     in_transaction: bool,
     /// Like `in_transaction`, but according to the requests that were read, whether or not they are answered.
     is_queueing: bool,
+    /// The open transaction has a request that changes the connection's state.
+    has_queued_state: bool,
     watches: bool,
     /// Nothing more is read.
     ending: bool,

@@ -5,7 +5,7 @@ use ringmaster_replica::Access;
 
 use super::client::id_of;
 use super::permission::log_refusal;
-use super::{Call, RequestOutcome, parse, set_name};
+use super::{Call, INVALID_NAME, RequestOutcome, is_valid_name, parse, set_name};
 use crate::commands::diversion::Diversion;
 use crate::commands::proxying::must_pin;
 use crate::state::REDIS_VERSION;
@@ -78,6 +78,10 @@ fn negotiate(call: &mut Call<'_>, reply: &mut ReplyBuf) -> Option<Protocol> {
             }
         };
     }
+    // A HELLO that fails must not log in.
+    if name.is_some_and(|name| !is_valid_name(name)) {
+        return refuse(INVALID_NAME, reply);
+    }
     if let Some((user, password)) = credentials
         && let Some(error) = authenticate(call, user, password)
     {
@@ -86,10 +90,8 @@ fn negotiate(call: &mut Call<'_>, reply: &mut ReplyBuf) -> Option<Protocol> {
     if !call.session.identity.is_authenticated(&call.shared().acl) {
         return refuse(HELLO_NEEDS_AUTH, reply);
     }
-    if let Some(name) = name
-        && !set_name(&call.session.client, name, reply)
-    {
-        return None;
+    if let Some(name) = name {
+        set_name(&call.session.client, name, reply);
     }
     call.session.set_protocol(protocol, reply);
     Some(protocol)

@@ -153,7 +153,12 @@ impl Transaction {
     pub(super) fn as_requests(&self) -> Requests {
         let mut requests = Requests::default();
         requests.add(&[b"MULTI"]);
-        self.queued(&self.args()).iter().for_each(|queued| requests.add(queued.args));
+        if self.refused {
+            // It lacks its argument, so the other member refuses the transaction too.
+            requests.add(&[b"ECHO"]);
+        } else {
+            self.queued(&self.args()).iter().for_each(|queued| requests.add(queued.args));
+        }
         requests
     }
 

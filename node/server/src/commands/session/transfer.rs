@@ -33,14 +33,23 @@ impl Session {
         let mut state = self.settings(protocol)?;
         let mode = self.reply_mode;
         let begun = self.transaction.as_ref().map(|transaction| transaction.as_requests()).unwrap_or_default();
+        let is_aborted = self.transaction.as_ref().is_some_and(|transaction| transaction.is_refused());
+        let has_queued_state = self.any_queued(|queued| ConnectionState::is_affected_when_queued(queued.spec));
         if self.peer.at_proxy_port {
             // This member continues to serve the client's subscriptions and tracking.
             state.set_proxied(self.writer);
-            return Some(SessionTransfer { state, mode, begun, subscriptions: None });
+            return Some(SessionTransfer { state, mode, begun, is_aborted, has_queued_state, subscriptions: None });
         }
         state.set_lost_watch(self.is_watching());
         self.add_listening(&mut state)?;
-        Some(SessionTransfer { state, mode, begun, subscriptions: self.subscriptions.take() })
+        Some(SessionTransfer {
+            state,
+            mode,
+            begun,
+            is_aborted,
+            has_queued_state,
+            subscriptions: self.subscriptions.take(),
+        })
     }
 
     /// All of the state, for a ticket. `None` if it cannot be transferred.

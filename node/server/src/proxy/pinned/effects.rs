@@ -119,6 +119,9 @@ impl PinnedConnection {
                     _ => Effect::SetsState(args),
                 }
             }
+            _ if self.is_queueing && spec.is_some_and(ConnectionState::is_affected_when_queued) => {
+                Effect::SetsState(Vec::new())
+            }
             _ => {
                 let can_block =
                     |spec: &&CommandSpec| spec.flags.has(Flags::BLOCKING) || spec.flags.has(Flags::WAIT_OPTION);
@@ -204,7 +207,8 @@ impl PinnedConnection {
         }
         match effect {
             Effect::BeginsTransaction if is_error => self.is_queueing &= self.in_transaction,
-            _ if is_error && !matches!(effect, Effect::EndsTransaction) => {}
+            // An EXEC or DISCARD without a transaction leaves the watches as they are.
+            _ if is_error && !(self.in_transaction && matches!(effect, Effect::EndsTransaction)) => {}
             Effect::BeginsTransaction => {
                 // If the request is resent, it has the same effect.
                 self.in_transaction = true;
@@ -212,11 +216,14 @@ impl PinnedConnection {
             Effect::EndsTransaction => {
                 ends = true;
                 self.watches = false;
+                // Which changes EXEC has applied is unknown, so the state can no longer be replayed.
+                if self.has_queued_state && !is_error {
+                    self.state.bind();
+                }
             }
             Effect::Watches => self.watches = true,
             Effect::Unwatches => self.watches &= self.in_transaction,
-            // Whether EXEC will apply the change is unknown, so the state can no longer be replayed.
-            Effect::SetsState(_) if self.in_transaction => self.state.bind(),
+            Effect::SetsState(_) if self.in_transaction => self.has_queued_state = true,
             Effect::SetsState(args) => self.record_state(&args.iter().map(Vec::as_slice).collect::<Vec<_>>()),
             Effect::Resets => {
                 ends = true;
@@ -239,7 +246,7 @@ impl PinnedConnection {
         self.sent.drain(..=self.answered);
         self.unsent = self.unsent.saturating_sub(self.answered.saturating_add(1));
         self.answered = 0;
-        self.in_transaction = false;
+        (self.in_transaction, self.has_queued_state) = (false, false);
         self.begun = Requests::default();
     }
 }

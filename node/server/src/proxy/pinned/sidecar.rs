@@ -23,8 +23,8 @@ pub(super) struct WithSidecar {
 }
 
 impl WithSidecar {
-    pub(super) fn new(sidecar: Rc<Sidecar>) -> Self {
-        Self { sidecar, is_confirming: false, has_silenced: false, is_aborted: false }
+    pub(super) fn new(sidecar: Rc<Sidecar>, is_aborted: bool) -> Self {
+        Self { sidecar, is_confirming: false, has_silenced: false, is_aborted }
     }
 
     pub(super) fn record_change(&self) {
