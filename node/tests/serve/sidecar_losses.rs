@@ -44,6 +44,19 @@ fn idle_and_reading_connections_continue_and_a_write_in_doubt_is_closed() {
     }
 }
 
+#[test]
+fn a_subscriber_with_a_large_ticket_continues_right_after_it_has_added_channels() {
+    let mut site = Site::new(ONE_SERVER, Member::port);
+    let mut subscriber = site.connect();
+    for count in 1..=30 {
+        assert!(subscriber.ask(&format!("SUBSCRIBE {count:060}")).ends_with(&format!(" {count}]")));
+    }
+    assert_eq!(subscriber.ask("PING"), "[pong ]");
+    site.route_to(3);
+    site.cluster.members[1].kill();
+    assert_eq!(subscriber.ask("SUBSCRIBE last"), "[subscribe last 31]");
+}
+
 /// Opens a link by hand, and sends `begin` and one more frame.
 fn open_link(member: &Member, begin: Begin<'_>, kind: Kind, payload: &[u8]) -> Client {
     let mut client = Client::connect(member.port());
@@ -55,6 +68,29 @@ fn open_link(member: &Member, begin: Begin<'_>, kind: Kind, payload: &[u8]) -> C
     kind.encode(payload, &mut frames);
     client.send_bytes(&frames);
     client
+}
+
+#[test]
+fn a_large_transaction_is_not_sent_back_again_and_again() {
+    let site = Site::new(ONE_SERVER, Member::port);
+    let input = format!("MULTI\r\n{}EXEC\r\n", format!("SET k {}\r\n", "x".repeat(1_000)).repeat(1_000));
+    let begin = Begin { doubtful_bytes: 0, has_former: false, ticket: &[] };
+    let mut link = open_link(site.member(1), begin, Kind::Data, input.as_bytes());
+    let mut decoder = Decoder::default();
+    let mut tickets = Vec::new();
+    let mut is_answered = false;
+    while !is_answered {
+        let mut bytes = [0; 4_096];
+        let count = link.stream.read(&mut bytes).unwrap();
+        let fed = decoder.feed(&bytes[..count], |kind, payload| {
+            tickets.extend((kind == Kind::Ticket).then_some(payload.len()));
+            is_answered |= kind == Kind::Ack && payload == (input.len() as u64).to_be_bytes();
+            Ok(())
+        });
+        assert!(count > 0 && fed.is_ok());
+    }
+    // If the machine stalls for a second, one ticket may hold all of it.
+    assert!(tickets.iter().sum::<usize>() < input.len() * 3 / 2, "{tickets:?}");
 }
 
 /// Sends `input` with a ticket, and returns the output and the last ticket. `None` if the member ends the link.

@@ -8,7 +8,7 @@ use ringmaster_node::ClientStats;
 use ringmaster_ring::{Acks, Command, ConnectionCounts, Holder, MemberId, Ring, Settings, ShardId};
 use ringmaster_testkit::sidecar::Sidecar;
 
-use super::harness::{Client, until};
+use super::harness::{Client, TIMEOUT, until};
 use super::memcached::Memcached;
 use crate::support::cluster::{InProcessCluster, Member, SHAPE, Shape};
 
@@ -59,12 +59,16 @@ impl Site {
     /// Lets the current member leave, and waits until all connections have moved to `next`.
     fn move_to(&mut self, next: u32) {
         let counters = Arc::clone(&self.sidecar.counters);
-        let member = self.at;
         let moved = counters.moved.load(Ordering::SeqCst) + counters.open.load(Ordering::SeqCst);
+        self.leave_for(next);
+        until("all connections have moved", || counters.moved.load(Ordering::SeqCst) == moved);
+    }
+
+    fn leave_for(&mut self, next: u32) {
+        let member = self.at;
         self.route_to(next);
         let leave = |ring: &Ring| Command::Leave(Holder { member, boot: ring.members[&member].boot().unwrap() });
         self.cluster.propose_until("a member leaves", |ring| ring.members[&member].leaving, leave);
-        until("all connections have moved", || counters.moved.load(Ordering::SeqCst) == moved);
     }
 }
 
@@ -130,6 +134,76 @@ fn each_request_of_a_long_pipeline_runs_once_and_a_half_close_arrives() {
         is_over.store(true, Ordering::SeqCst);
         assert_eq!(sent.join().unwrap(), received.join().unwrap());
     });
+}
+
+/// The watch delays the handover by 3 s, by when the replies fill the sockets' buffers.
+#[test]
+fn a_pipeline_that_is_read_only_after_it_is_sent_survives_a_move() {
+    let mut site = Site::new(ONE_SERVER, Member::port);
+    site.route_to(1);
+    let value = "v".repeat(100_000);
+    assert_eq!(site.direct().ask(&format!("SET v {value}")), "OK");
+    let mut clients = [30, 50, 70].map(|reads| (reads, site.connect()));
+    clients.iter_mut().for_each(|(_, client)| assert_eq!(client.ask("WATCH w"), "OK"));
+    site.leave_for(3);
+    std::thread::sleep(Duration::from_millis(500));
+    clients.iter_mut().for_each(|(reads, client)| _ = client.send_bytes(&b"GET v\r\n".repeat(*reads)));
+    std::thread::sleep(Duration::from_secs(3));
+    for (reads, client) in &mut clients {
+        client.stream.set_write_timeout(Some(TIMEOUT)).unwrap();
+        (0..200).for_each(|_| _ = client.send(&format!("SET k {value}")));
+        (0..*reads).for_each(|_| assert!(client.reply() == value));
+        (0..200).for_each(|_| assert_eq!(client.reply(), "OK"));
+    }
+}
+
+#[test]
+fn a_request_that_fails_changes_nothing_that_a_move_would_show() {
+    let mut site = Site::new(ONE_SERVER, Member::port);
+    let mut admin = site.direct();
+    assert_eq!(admin.ask("ACL SETUSER guest on >guest +acl|whoami +hello"), "OK");
+    let [mut watcher, mut named] = [(); 2].map(|()| site.connect());
+    assert!(ask_all(&mut watcher, "WATCH k|DISCARD").starts_with("OK|-ERR DISCARD without MULTI"));
+    assert_eq!(named.ask("BLPOP nothing 0.01"), "nil");
+    let hello = ["HELLO", "2", "AUTH", "guest", "guest", "SETNAME", "my app"].map(str::as_bytes);
+    assert!(named.send_args(&hello).reply().starts_with("-ERR Client names"));
+    assert_eq!(named.ask("ACL WHOAMI"), "default");
+    site.move_to(3);
+    assert_eq!(admin.ask("SET k theirs"), "OK");
+    assert_eq!(ask_all(&mut watcher, "MULTI|SET k mine|EXEC"), "OK|QUEUED|nil");
+    assert_eq!(named.ask("ACL WHOAMI"), "default");
+}
+
+#[test]
+fn a_refused_transaction_stays_refused_when_its_connection_is_pinned() {
+    let mut site = Site::new(ONE_SERVER, Member::port);
+    site.route_to(1);
+    let mut clients = [site.connect(), Client::connect(site.member(1).port())];
+    for client in &mut clients {
+        let replies = ask_all(client, "HELLO 3|CLIENT TRACKING ON|MULTI|SET a 1|SET a");
+        assert!(replies.contains("|OK|OK|QUEUED|-ERR wrong number"), "{replies}");
+    }
+    site.cluster.hand_over(ShardId(0));
+    site.move_to(4);
+    for client in &mut clients {
+        client.send("SET b 1").send("EXEC");
+        let mut replies = std::iter::repeat_with(|| client.reply()).filter(|reply| reply != "[invalidate nil]");
+        assert_eq!(replies.next().unwrap(), "QUEUED");
+        assert!(replies.next().unwrap().starts_with("-EXECABORT"));
+    }
+    assert_eq!(site.direct().ask("MGET a b"), "[nil nil]");
+}
+
+#[test]
+fn a_pinned_connection_is_closed_rather_than_lose_what_its_transaction_has_set() {
+    let site = Site::new(ONE_SERVER, Member::port);
+    let clients = ["SELECT 2", "SUBSCRIBE news", "CLIENT SETNAME shop"].map(|request| {
+        let mut client = site.connect();
+        assert!(ask_all(&mut client, &format!("MULTI|{request}|EXEC")).starts_with("OK|QUEUED|["));
+        client
+    });
+    site.cluster.hand_over(ShardId(0));
+    clients.into_iter().for_each(|mut client| client.send("PING").expect_closed());
 }
 
 #[test]

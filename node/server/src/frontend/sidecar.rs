@@ -17,9 +17,9 @@ use super::connection::Connection;
 use super::memcached;
 use crate::net::link::Link;
 use crate::net::stream::ClientStream;
-use crate::proxy::sidecar::Sidecar;
+use crate::proxy::sidecar::{Sidecar, count_as_client_memory};
 use crate::proxy::ticket::{Signer, Ticket, TicketError};
-use crate::state::registry::{Client, MemoryUsage, Registration};
+use crate::state::registry::{Client, Registration};
 use crate::state::retirement::takes_clients;
 use crate::state::ring_config;
 use crate::state::thread::Thread;
@@ -148,8 +148,7 @@ async fn receive<T>(
     let mut closed = pin!(client.close_requested());
     poll_fn(|cx| {
         let polled = read(cx);
-        client.record_memory(MemoryUsage { total: link.held_bytes(), ..MemoryUsage::default() });
-        thread.shared.registry.enforce_memory_limit(thread.limits().memory_bytes_max);
+        count_as_client_memory(thread, link, client);
         let is_broken = matches!(link.poll_flush(cx), Poll::Ready(Err(_)));
         if is_broken || closed.as_mut().poll(cx).is_ready() { Poll::Ready(None) } else { polled }
     })
@@ -163,7 +162,11 @@ async fn watch(thread: &Thread, link: &Link, client: &Client) {
     let mut sent = None;
     while let Some(topology) = thread.rings.newest().filter(|it| takes_clients(&it.ring, thread.shared.holder.member)) {
         let is_new = sent.replace(topology.ring.epoch) != Some(topology.ring.epoch);
-        link.send(Kind::Members, &if is_new { serving_processes(&topology.ring) } else { Vec::new() });
+        if is_new {
+            send_processes(link, &topology.ring);
+        } else {
+            link.send(Kind::Members, &[]);
+        }
         drop(topology);
         client.record_end_of_wait(thread.shared.clock.now_ms());
         if receive(thread, link, client, |cx| link.poll_flush(cx).map(Result::ok)).await.is_none() {
@@ -176,10 +179,18 @@ async fn watch(thread: &Thread, link: &Link, client: &Client) {
     }
 }
 
-/// The boot IDs of the members that are in sync, and of retired ones, whose clients are moving.
-fn serving_processes(ring: &Ring) -> Vec<u8> {
-    let processes = ring.members.iter().filter_map(|(id, member)| Some((*id, member, member.boot()?)));
-    let serving =
-        processes.filter(|&(id, member, boot)| !member.is_active() || ring.is_ready(Holder { member: id, boot }));
-    serving.flat_map(|(.., boot)| boot.0.to_be_bytes()).collect()
+/// Sends the boot IDs of the members that serve clients: those that are in sync, and retired ones, whose clients are
+/// moving.
+fn send_processes(link: &Link, ring: &Ring) {
+    let mut retired = Vec::new();
+    let mut serving = Vec::new();
+    for (id, member) in &ring.members {
+        match member.boot() {
+            Some(boot) if !member.is_active() => retired.extend(boot.0.to_be_bytes()),
+            Some(boot) if ring.is_ready(Holder { member: *id, boot }) => serving.extend(boot.0.to_be_bytes()),
+            _ => {}
+        }
+    }
+    link.send(Kind::Retired, &retired);
+    link.send(Kind::Members, &[serving, retired].concat());
 }

@@ -5,6 +5,7 @@
 //! and its `Ack` share a system call.
 
 use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
@@ -42,6 +43,8 @@ struct State {
     output: Vec<u8>,
     /// The application's bytes that were read to learn that there are some.
     input: Vec<u8>,
+    /// After `Handover`: the input that is still to be returned.
+    returning: VecDeque<u8>,
     received: Received,
     /// The sidecar has shut down its sending side, or is gone.
     is_closed: bool,
@@ -85,6 +88,7 @@ impl Link {
             decoder: Decoder::default(),
             output: Vec::new(),
             input: Vec::new(),
+            returning: VecDeque::new(),
             received: Received::default(),
             is_closed: false,
             acknowledged: Some(0),
@@ -94,6 +98,13 @@ impl Link {
 
     pub(crate) fn send(&self, kind: Kind, payload: &[u8]) {
         kind.encode(payload, &mut self.0.borrow_mut().output);
+    }
+
+    /// Shows the sidecar that this process is alive, unless other frames are waiting to do so.
+    pub(crate) fn send_heartbeat(&self) {
+        if self.0.borrow().output.is_empty() {
+            self.send(Kind::Pong, &[]);
+        }
     }
 
     /// Tells the sidecar that the output so far answers the input up to `offset`, and ends with a whole reply.
@@ -137,10 +148,7 @@ impl Link {
     /// Sends the ticket, and returns `unexecuted` and all later input to the sidecar.
     pub(crate) async fn hand_over(&self, ticket: &[u8], unexecuted: &[u8]) -> io::Result<()> {
         self.send(Kind::Handover, ticket);
-        for chunk in unexecuted.chunks(CHUNK_BYTES_MAX) {
-            self.send(Kind::Return, chunk);
-            poll_fn(|cx| self.poll_flush(cx)).await?;
-        }
+        self.0.borrow_mut().returning.extend(unexecuted);
         poll_fn(|cx| self.0.borrow_mut().poll_return(cx)).await?;
         self.send(Kind::Return, &[]);
         self.0.borrow_mut().phase = Phase::Carrying(None);
@@ -166,8 +174,8 @@ impl Link {
     }
 
     pub(crate) fn held_bytes(&self) -> usize {
-        let State { stream, decoder, output, input, .. } = &*self.0.borrow();
-        stream.held_bytes() + decoder.held_bytes() + output.capacity() + input.capacity()
+        let State { stream, decoder, output, input, returning, .. } = &*self.0.borrow();
+        stream.held_bytes() + decoder.held_bytes() + output.capacity() + input.capacity() + returning.capacity()
     }
 
     pub(super) fn has_peer_closed(&self, cx: &mut Context<'_>) -> bool {
@@ -237,16 +245,26 @@ impl State {
         Poll::Ready(Ok(()))
     }
 
-    /// Returns input as it arrives, until the sidecar has stopped sending it.
+    /// Returns input as it arrives, until the sidecar has stopped sending it. Reads on while the sidecar does not: its
+    /// application may read the last replies only after it has sent a whole pipeline.
     fn poll_return(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         loop {
-            if !self.input.is_empty() {
-                Kind::Return.encode(&std::mem::take(&mut self.input), &mut self.output);
+            self.returning.extend(std::mem::take(&mut self.input));
+            while !self.returning.is_empty() && self.poll_flush(cx)?.is_ready() {
+                let (start, _) = self.returning.as_slices();
+                let chunk = start.get(..CHUNK_BYTES_MAX).unwrap_or(start);
+                Kind::Return.encode(chunk, &mut self.output);
+                let len = chunk.len();
+                self.returning.drain(..len);
             }
             if self.received.has_stopped || self.is_closed {
+                if !self.returning.is_empty() {
+                    return Poll::Pending;
+                }
+                self.returning = VecDeque::new();
                 return Poll::Ready(Ok(()));
             }
-            ready!(self.poll_flush(cx))?;
+            _ = self.poll_flush(cx)?;
             ready!(self.poll_buffer(cx));
         }
     }

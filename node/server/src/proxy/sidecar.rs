@@ -4,7 +4,8 @@
 //! whole reply ([`Sidecar::checkpoint`]), and asks before each request whether to stop for a move.
 
 use std::cell::RefCell;
-use std::pin::Pin;
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -21,16 +22,17 @@ use super::pinned::time_left::with_deadline;
 use super::ticket::{self, Signer, Snapshot, Ticket};
 use crate::net::input::Input;
 use crate::net::link::{Link, News, OVERLAP};
-use crate::state::registry::Client;
+use crate::state::registry::{Client, MemoryUsage};
 use crate::state::thread::Thread;
 
 /// How often a connection is woken while something is due later.
 const TICK: Duration = Duration::from_millis(250);
 /// How long a move waits for the EXEC of a client that watches keys.
 const WATCH_PATIENCE: Duration = Duration::from_secs(3);
-/// A session that could not be moved is tried again after this time. A large ticket is renewed at most this often,
-/// unless the client has sent a quarter of its size since.
+/// A session that could not be moved, or got no ticket, is tried again after this time.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How many bytes of tickets a session gets in that time. A first one and small ones are always issued.
+const TICKET_BUDGET_BYTES: usize = 256 << 10;
 const SMALL_TICKET_BYTES: usize = 1 << 10;
 /// A former member that carries nothing for this long, and does not end its link, counts as lost.
 const CARRY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -66,9 +68,11 @@ struct State {
 /// The last attempt to issue a ticket.
 #[derive(Clone, Copy)]
 struct Issued {
+    /// When the current [`RETRY_INTERVAL`] began, and how much of its budget is spent.
     at: Mono,
+    spent_bytes: usize,
     offset: u64,
-    /// `None` if the session cannot be resumed.
+    /// The ticket's length without an open transaction. `None` if the session cannot be resumed.
     bytes: Option<usize>,
     is_transient: bool,
 }
@@ -163,7 +167,13 @@ impl Sidecar {
 
     /// Records that the output so far ends with a whole reply, and answers the input up to `offset`. `snapshot` is
     /// `None` if the state at that offset is not known, and returns `None` if it cannot be transferred.
-    pub(crate) fn checkpoint(&self, offset: u64, snapshot: Option<impl FnOnce() -> Option<Snapshot>>) {
+    /// `transaction_bytes` is the approximate size of an open transaction.
+    pub(crate) fn checkpoint(
+        &self,
+        offset: u64,
+        transaction_bytes: usize,
+        snapshot: Option<impl FnOnce() -> Option<Snapshot>>,
+    ) {
         let state = &mut *self.state.borrow_mut();
         if self.link.has_handed_over() {
             return;
@@ -176,16 +186,28 @@ impl Sidecar {
             return;
         }
         let now = boot_now();
-        let Some(snapshot) = snapshot.filter(|_| state.issued.is_none_or(|issued| issued.may_renew(now, offset)))
+        let recent = state.issued.filter(|issued| now.since(issued.at) < RETRY_INTERVAL);
+        let Some(snapshot) = snapshot.filter(|_| recent.is_none_or(|recent| recent.may_renew(transaction_bytes)))
         else {
             return;
         };
         let snapshot = snapshot();
         let is_transient = snapshot.as_ref().is_some_and(Snapshot::is_transient);
+        let listens = snapshot.as_ref().is_some_and(|snapshot| snapshot.state.listens());
+        let queued_bytes = snapshot.as_ref().map_or(0, |snapshot| snapshot.transaction.len());
         let ticket = snapshot.and_then(|snapshot| self.sign(snapshot, false));
+        let len = ticket.as_ref().map(Vec::len);
         state.is_changed = false;
-        state.issued = Some(Issued { at: now, offset, bytes: ticket.as_ref().map(Vec::len), is_transient });
+        state.issued = Some(Issued {
+            at: recent.map_or(now, |recent| recent.at),
+            spent_bytes: recent.map_or(0, |recent| recent.spent_bytes)
+                + len.filter(|len| *len > SMALL_TICKET_BYTES).unwrap_or(0),
+            offset,
+            bytes: len.map(|len| len.saturating_sub(queued_bytes)),
+            is_transient,
+        });
         if let Some(ticket) = ticket {
+            self.link.send(Kind::Listens, &[listens.into()]);
             self.link.acknowledge(offset, Some(&ticket));
         }
     }
@@ -239,8 +261,14 @@ impl Sidecar {
     /// Hands the session over, with the input that was not executed. Every started request must be answered.
     pub(crate) async fn hand_over(&self, ticket: &[u8], unexecuted: &[u8]) -> Handover {
         self.client.is_unlisted.store(true, Ordering::Relaxed);
+        let mut returning = pin!(self.link.hand_over(ticket, unexecuted));
+        let counted = poll_fn(|cx| {
+            let polled = returning.as_mut().poll(cx);
+            count_as_client_memory(&self.thread, &self.link, &self.client);
+            polled
+        });
         let is_returned = tokio::select! {
-            returned = self.link.hand_over(ticket, unexecuted) => returned.is_ok(),
+            returned = counted => returned.is_ok(),
             () = self.client.close_requested() => false,
         };
         if is_returned && self.state.borrow().ties.is_subscribed { Handover::Carries } else { Handover::Done }
@@ -294,6 +322,10 @@ impl Sidecar {
 
     fn tick(&self, state: &mut State) {
         let now = boot_now();
+        // A sidecar gives up a retired member that is silent, and its `Ping` may be behind input that is not read yet.
+        if self.thread.shared.retirement.moves_clients() {
+            self.link.send_heartbeat();
+        }
         self.merge(state, &[], false);
         if matches!(state.merge, Merge::DroppingCopies { until } if now >= until) {
             self.client.mail.carry.end_merge();
@@ -315,11 +347,16 @@ impl Sidecar {
 }
 
 impl Issued {
-    fn may_renew(self, now: Mono, offset: u64) -> bool {
-        let input_bytes = usize::try_from(offset.saturating_sub(self.offset)).unwrap_or(usize::MAX);
-        let is_cheap = |bytes: usize| bytes <= SMALL_TICKET_BYTES.max(input_bytes.saturating_mul(4));
-        self.bytes.is_some_and(is_cheap) || now.since(self.at) >= RETRY_INTERVAL
+    fn may_renew(self, transaction_bytes: usize) -> bool {
+        let next = self.bytes.map(|bytes| bytes + transaction_bytes);
+        next.is_some_and(|next| next <= SMALL_TICKET_BYTES || self.spent_bytes + next <= TICKET_BUDGET_BYTES)
     }
+}
+
+/// Counts a link's buffers as all of its client's memory, while no connection does.
+pub(crate) fn count_as_client_memory(thread: &Thread, link: &Link, client: &Client) {
+    client.record_memory(MemoryUsage { total: link.held_bytes(), ..MemoryUsage::default() });
+    thread.shared.registry.enforce_memory_limit(thread.limits().memory_bytes_max);
 }
 
 /// The greeting in the words of a connection's first line, if it is one and this member does not refuse sidecars.

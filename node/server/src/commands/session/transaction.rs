@@ -112,6 +112,11 @@ impl Session {
         transaction.queued(&transaction.args()).into_iter().any(predicate)
     }
 
+    /// The length of the open transaction's arguments.
+    pub(crate) fn queued_bytes(&self) -> usize {
+        self.transaction.as_ref().map_or(0, |transaction| transaction.args.len())
+    }
+
     /// Discards the transaction, because EXEC itself may not be executed.
     pub(crate) fn abort_transaction(&mut self) {
         drop(self.discard());

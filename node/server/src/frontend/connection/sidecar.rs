@@ -54,7 +54,11 @@ impl Connection {
         let is_between = replies.writable_bytes() == 0 && !self.ending && !matches!(self.front, Front::Flushing { .. });
         if let Some(offset) = input.sent_offset(first_held.unwrap_or(input.offset())).filter(|_| is_between) {
             let protocol = replies.buf().protocol();
-            sidecar.checkpoint(offset, first_held.is_none().then_some(|| session.snapshot(protocol)));
+            sidecar.checkpoint(
+                offset,
+                session.queued_bytes(),
+                first_held.is_none().then_some(|| session.snapshot(protocol)),
+            );
         }
     }
 

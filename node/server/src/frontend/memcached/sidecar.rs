@@ -36,7 +36,7 @@ impl Connection {
         let Some(sidecar) = self.sidecar.as_ref().filter(|_| !self.framer.is_dropping()) else { return Ok(()) };
         let session = &mut self.adapter.session;
         sidecar.mark_changed_if(std::mem::take(&mut session.is_changed));
-        sidecar.checkpoint(self.offset + self.at as u64, Some(|| session.snapshot(Protocol::Resp2)));
+        sidecar.checkpoint(self.offset + self.at as u64, 0, Some(|| session.snapshot(Protocol::Resp2)));
         if !(sidecar.must_stop(Some(Ties::default()), Some(self.batches)) && sidecar.is_ready()) {
             return Ok(());
         }

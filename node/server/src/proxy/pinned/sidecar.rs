@@ -74,7 +74,9 @@ impl PinnedConnection {
             with.is_confirming || (with.has_silenced || self.mode != ReplyMode::On) && self.unanswered() > 0;
         let answered = self.sent.get(self.answered).map_or(self.input.offset(), |request| request.offset);
         if let Some(offset) = self.input.sent_offset(answered).filter(|_| self.is_between_replies() && !is_unknown) {
-            with.sidecar.checkpoint(offset, Some(|| self.snapshot()));
+            let queued_bytes = self.sent.front().map_or(0, |first| answered.saturating_sub(first.offset));
+            let transaction_bytes = self.begun.wire().len() + usize::try_from(queued_bytes).unwrap_or_default();
+            with.sidecar.checkpoint(offset, transaction_bytes, Some(|| self.snapshot()));
         }
     }
 
