@@ -113,6 +113,8 @@ pub enum Feature {
     FollowedExactly,
     /// A primary can ask its replicas to sync their disks at once, for a client's `WAITAOF`.
     SyncRequests,
+    /// A retired member sends heartbeats to sidecars.
+    RetiredHeartbeats,
 }
 
 impl Feature {
@@ -139,6 +141,7 @@ impl Feature {
             | Self::FormerSlots
             | Self::ExportSnapshots
             | Self::FollowedExactly
+            | Self::RetiredHeartbeats
             | Self::SyncRequests => FeatureLevel(16),
         }
     }

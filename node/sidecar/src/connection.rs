@@ -18,10 +18,11 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::FutureExt;
-use futures::future::{BoxFuture, FusedFuture};
+use futures::future::{BoxFuture, FusedFuture, OptionFuture};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::net::tcp::ReadHalf;
+use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, Sleep, sleep, timeout};
 
 use crate::frames::{Begin, Greeting, Kind, Purpose};
@@ -62,7 +63,7 @@ struct Connection<'a> {
     memory_wait: Option<(u32, Pin<Box<Sleep>>)>,
     session: Session,
     next: Next<'a>,
-    former: Option<Former>,
+    former: Option<Former<'a>>,
     /// How often the unanswered input was offered to another member.
     offers: u32,
 }
@@ -70,13 +71,17 @@ struct Connection<'a> {
 /// The link to which the connection is about to move.
 enum Next<'a> {
     None,
-    Dialing(BoxFuture<'a, Link>),
-    Open(Link),
+    Dialing(BoxFuture<'a, (Link, TicketRoom<'a>)>),
+    Open(Link, TicketRoom<'a>),
 }
 
+/// The memory that is set aside for the ticket of a move, which cannot be skipped like others.
+type TicketRoom<'a> = Option<SemaphorePermit<'a>>;
+
 /// The link from which the connection has moved.
-struct Former {
+struct Former<'a> {
     link: Link,
+    _room: TicketRoom<'a>,
     handover: Handover,
     /// The current member has had every carried byte so far.
     is_carrying: bool,
@@ -203,7 +208,8 @@ impl Connection<'_> {
     /// Returns whether all output is written. If the application has gone, its requests are still executed.
     fn flush_output(&mut self, cx: &mut Context<'_>) -> bool {
         let written = self.to_application.poll_flush(&mut self.application, cx);
-        if let Poll::Ready(Err(_)) = written {
+        if let Poll::Ready(Err(error)) = &written {
+            self.session.has_ended |= error.kind() == io::ErrorKind::TimedOut;
             self.to_application = Output::default();
         }
         written.is_ready()
@@ -214,15 +220,18 @@ impl Connection<'_> {
             let relay = self.relay;
             let greeting = Greeting { purpose: Purpose::Move, address: self.address };
             self.session.should_move = false;
+            let ticket_bytes = self.session.expected_ticket_bytes();
             self.next = Next::Dialing(Box::pin(async move {
+                let large_bytes = u32::try_from(ticket_bytes).ok().filter(|_| ticket_bytes > SMALL_BYTES);
+                let room = OptionFuture::from(large_bytes.map(|bytes| relay.moving_tickets.acquire_many(bytes))).await;
                 let _permit = relay.moves.acquire().await;
-                relay.dialer.accepted_link(greeting).await
+                (relay.dialer.accepted_link(greeting).await, room.and_then(Result::ok))
             }));
         }
         if let Next::Dialing(dialing) = &mut self.next
-            && let Poll::Ready(link) = dialing.poll_unpin(cx)
+            && let Poll::Ready((link, room)) = dialing.poll_unpin(cx)
         {
-            self.next = Next::Open(link);
+            self.next = Next::Open(link, room);
             self.link.send(Kind::Ready, &[]);
         }
     }
@@ -231,7 +240,7 @@ impl Connection<'_> {
     fn send(&mut self, cx: &mut Context<'_>) -> Option<bool> {
         let Self { is_input_closed, link, session, former, .. } = self;
         let has_room = link.flush(cx);
-        if let Some(Former { link: former_link, handover, is_carrying, silence }) = former {
+        if let Some(Former { link: former_link, handover, is_carrying, silence, .. }) = former {
             if std::mem::take(&mut session.should_release) || !*is_carrying || *is_input_closed {
                 former_link.finish();
             }
@@ -299,10 +308,10 @@ impl Connection<'_> {
     /// Continues at the next member after a `Handover`, and returns whether it could.
     fn switch(&mut self, handover: Handover) -> bool {
         // A member hands over only after `Ready`.
-        let Next::Open(next) = std::mem::replace(&mut self.next, Next::None) else { return false };
+        let Next::Open(next, _room) = std::mem::replace(&mut self.next, Next::None) else { return false };
         let mut link = std::mem::replace(&mut self.link, next);
         link.send(Kind::Stop, &[]);
-        self.former = Some(Former { link, handover, is_carrying: true, silence: Box::pin(sleep(DIAL_TIMEOUT)) });
+        self.former = Some(Former { link, _room, handover, is_carrying: true, silence: Box::pin(sleep(DIAL_TIMEOUT)) });
         self.begin(&[]);
         self.offers = 0;
         increment(&self.relay.counters.moved);

@@ -99,8 +99,8 @@ pub enum Kind {
     Members = 16,
     /// From the member, with each `Ticket`: one byte, 1 if the application expects messages or invalidations.
     Listens = 17,
-    /// From the member, with each `Members` that is not empty: those of its processes that are retired. Each of them
-    /// sends a frame on every link at least twice a second.
+    /// From the member, with each `Members` that is not empty: those of its processes that are retired, and send a
+    /// frame on every link at least twice a second.
     Retired = 18,
 }
 

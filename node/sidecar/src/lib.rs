@@ -89,7 +89,17 @@ pub async fn serve(listeners: Vec<TcpListener>, target: Target, counters: Arc<Co
     let members = Members::default();
     let moves = Semaphore::new(MOVES_MAX);
     let idle_dials = Semaphore::new(IDLE_DIALS_MAX);
-    let relay = Arc::new(Relay { dialer, members, moves, idle_dials, counters, is_plain, refusal: Once::new() });
+    let moving_tickets = Semaphore::new(memory::MOVING_TICKETS_BYTES_MAX);
+    let relay = Arc::new(Relay {
+        dialer,
+        members,
+        moves,
+        moving_tickets,
+        idle_dials,
+        counters,
+        is_plain,
+        refusal: Once::new(),
+    });
     tokio::join!(join_all(listeners.iter().map(|listener| relay.accept(listener))), relay.members.watch(&relay.dialer));
 }
 
@@ -98,6 +108,8 @@ struct Relay {
     dialer: Dialer,
     members: Members,
     moves: Semaphore,
+    /// One permit for each byte.
+    moving_tickets: Semaphore,
     idle_dials: Semaphore,
     counters: Arc<Counters>,
     is_plain: bool,

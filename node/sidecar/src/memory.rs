@@ -8,6 +8,8 @@ use crate::frames::{CHUNK_BYTES_MAX, TICKET_BYTES_MAX};
 pub(crate) const TOTAL_BYTES_MAX: usize = 96 << 20;
 /// Above this total, no connection reads ahead of its application.
 const AHEAD_BYTES_MAX: usize = 64 << 20;
+/// Connections with large tickets wait their turn to move, so that those tickets take this much at most.
+pub(crate) const MOVING_TICKETS_BYTES_MAX: usize = 24 << 20;
 /// While memory is scarce, a connection still reads, and keeps, this much at a time.
 pub(crate) const SMALL_BYTES: usize = 4 << 10;
 

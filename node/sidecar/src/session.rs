@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use crate::frames::{self, DOUBTFUL_BYTES_MAX, InvalidFrame, Kind};
+use crate::frames::{self, DOUBTFUL_BYTES_MAX, InvalidFrame, Kind, TICKET_BYTES_MAX};
 use crate::link::IDLE_BYTES_MAX;
 
 #[derive(Default)]
@@ -45,6 +45,11 @@ impl Session {
 
     pub(crate) fn held_bytes(&self) -> usize {
         self.kept.capacity() + self.ticket.capacity() + self.next_ticket.as_ref().map_or(0, Vec::capacity)
+    }
+
+    /// How long the ticket of a move will probably be.
+    pub(crate) fn expected_ticket_bytes(&self) -> usize {
+        if self.lacks_ticket { TICKET_BYTES_MAX } else { self.ticket.len() }
     }
 
     pub(crate) fn kept_bytes(&self) -> usize {

@@ -136,6 +136,20 @@ async fn a_connection_moves_from_a_retired_member_although_its_output_is_not_rea
 }
 
 #[tokio::test]
+async fn an_application_that_never_takes_what_was_read_ahead_is_closed() {
+    let mut site = Site::new();
+    let (_application, mut link) = site.connect(b"request").await;
+    site.retired.send_replace(1);
+    soon(send(&mut link, Kind::Data, &vec![1; LARGE_BYTES])).await.unwrap();
+    drop(link);
+    for _ in 0..20 {
+        skip(Duration::from_secs(20)).await;
+        sleep(Duration::from_millis(50)).await;
+    }
+    assert_eq!(site.counters.held_bytes.load(Ordering::Relaxed), 0);
+}
+
+#[tokio::test]
 async fn a_silent_retired_member_is_given_up() {
     let mut site = Site::new();
     let (_application, _silent) = site.connect(b"request").await;

@@ -202,8 +202,11 @@ fn a_pinned_connection_is_closed_rather_than_lose_what_its_transaction_has_set()
         assert!(ask_all(&mut client, &format!("MULTI|{request}|EXEC")).starts_with("OK|QUEUED|["));
         client
     });
+    let mut unchanged = site.connect();
+    assert_eq!(ask_all(&mut unchanged, "WATCH k|MULTI|SELECT 2|DISCARD"), "OK|OK|QUEUED|OK");
     site.cluster.hand_over(ShardId(0));
     clients.into_iter().for_each(|mut client| client.send("PING").expect_closed());
+    assert_eq!(unchanged.ask("SET k 1"), "OK");
 }
 
 #[test]

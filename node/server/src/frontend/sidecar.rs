@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use ringmaster_ring::{Database, Holder, Ring};
+use ringmaster_ring::{Database, Feature, Holder, Ring};
 use ringmaster_runtime::env::wall_now_ms;
 use ringmaster_sidecar::frames::{Begin, Greeting, Kind, Purpose};
 
@@ -185,12 +185,14 @@ fn send_processes(link: &Link, ring: &Ring) {
     let mut retired = Vec::new();
     let mut serving = Vec::new();
     for (id, member) in &ring.members {
-        match member.boot() {
-            Some(boot) if !member.is_active() => retired.extend(boot.0.to_be_bytes()),
-            Some(boot) if ring.is_ready(Holder { member: *id, boot }) => serving.extend(boot.0.to_be_bytes()),
-            _ => {}
+        let Some(present) = &member.present else { continue };
+        if !member.is_active() && present.feature_level.has(Feature::RetiredHeartbeats) {
+            retired.extend(present.boot.0.to_be_bytes());
+        }
+        if !member.is_active() || ring.is_ready(Holder { member: *id, boot: present.boot }) {
+            serving.extend(present.boot.0.to_be_bytes());
         }
     }
     link.send(Kind::Retired, &retired);
-    link.send(Kind::Members, &[serving, retired].concat());
+    link.send(Kind::Members, &serving);
 }

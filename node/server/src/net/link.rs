@@ -43,8 +43,9 @@ struct State {
     output: Vec<u8>,
     /// The application's bytes that were read to learn that there are some.
     input: Vec<u8>,
-    /// After `Handover`: the input that is still to be returned.
-    returning: VecDeque<u8>,
+    /// After `Handover`: the input that is still to be returned, and its length.
+    returning: VecDeque<Vec<u8>>,
+    returning_bytes: usize,
     received: Received,
     /// The sidecar has shut down its sending side, or is gone.
     is_closed: bool,
@@ -89,6 +90,7 @@ impl Link {
             output: Vec::new(),
             input: Vec::new(),
             returning: VecDeque::new(),
+            returning_bytes: 0,
             received: Received::default(),
             is_closed: false,
             acknowledged: Some(0),
@@ -145,11 +147,17 @@ impl Link {
         std::mem::take(&mut self.0.borrow_mut().received.news)
     }
 
-    /// Sends the ticket, and returns `unexecuted` and all later input to the sidecar.
-    pub(crate) async fn hand_over(&self, ticket: &[u8], unexecuted: &[u8]) -> io::Result<()> {
+    /// Sends the ticket, and returns `unexecuted` and all later input to the sidecar. `can_queue` says whether to read
+    /// on while this many bytes wait to be returned.
+    pub(crate) async fn hand_over(
+        &self,
+        ticket: &[u8],
+        unexecuted: &[u8],
+        can_queue: impl Fn(usize) -> bool,
+    ) -> io::Result<()> {
         self.send(Kind::Handover, ticket);
-        self.0.borrow_mut().returning.extend(unexecuted);
-        poll_fn(|cx| self.0.borrow_mut().poll_return(cx)).await?;
+        self.0.borrow_mut().queue_for_return(unexecuted);
+        poll_fn(|cx| self.0.borrow_mut().poll_return(cx, &can_queue)).await?;
         self.send(Kind::Return, &[]);
         self.0.borrow_mut().phase = Phase::Carrying(None);
         Ok(())
@@ -174,8 +182,8 @@ impl Link {
     }
 
     pub(crate) fn held_bytes(&self) -> usize {
-        let State { stream, decoder, output, input, returning, .. } = &*self.0.borrow();
-        stream.held_bytes() + decoder.held_bytes() + output.capacity() + input.capacity() + returning.capacity()
+        let State { stream, decoder, output, input, returning_bytes, .. } = &*self.0.borrow();
+        stream.held_bytes() + decoder.held_bytes() + output.capacity() + input.capacity() + returning_bytes
     }
 
     pub(super) fn has_peer_closed(&self, cx: &mut Context<'_>) -> bool {
@@ -247,26 +255,30 @@ impl State {
 
     /// Returns input as it arrives, until the sidecar has stopped sending it. Reads on while the sidecar does not: its
     /// application may read the last replies only after it has sent a whole pipeline.
-    fn poll_return(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+    fn poll_return(&mut self, cx: &mut Context<'_>, can_queue: impl Fn(usize) -> bool) -> Poll<io::Result<()>> {
         loop {
-            self.returning.extend(std::mem::take(&mut self.input));
-            while !self.returning.is_empty() && self.poll_flush(cx)?.is_ready() {
-                let (start, _) = self.returning.as_slices();
-                let chunk = start.get(..CHUNK_BYTES_MAX).unwrap_or(start);
-                Kind::Return.encode(chunk, &mut self.output);
-                let len = chunk.len();
-                self.returning.drain(..len);
+            let input = std::mem::take(&mut self.input);
+            self.queue_for_return(&input);
+            while self.poll_flush(cx)?.is_ready()
+                && let Some(chunk) = self.returning.pop_front()
+            {
+                Kind::Return.encode(&chunk, &mut self.output);
+                self.returning_bytes -= chunk.len();
             }
-            if self.received.has_stopped || self.is_closed {
-                if !self.returning.is_empty() {
-                    return Poll::Pending;
-                }
-                self.returning = VecDeque::new();
+            let has_all = self.received.has_stopped || self.is_closed;
+            if !self.returning.is_empty() && (has_all || !can_queue(self.returning_bytes)) {
+                return Poll::Pending;
+            }
+            if has_all {
                 return Poll::Ready(Ok(()));
             }
-            _ = self.poll_flush(cx)?;
             ready!(self.poll_buffer(cx));
         }
+    }
+
+    fn queue_for_return(&mut self, input: &[u8]) {
+        self.returning.extend(input.chunks(CHUNK_BYTES_MAX).map(<[u8]>::to_vec));
+        self.returning_bytes += input.len();
     }
 
     /// Delays the end of a released link's input.

@@ -261,7 +261,8 @@ impl Sidecar {
     /// Hands the session over, with the input that was not executed. Every started request must be answered.
     pub(crate) async fn hand_over(&self, ticket: &[u8], unexecuted: &[u8]) -> Handover {
         self.client.is_unlisted.store(true, Ordering::Relaxed);
-        let mut returning = pin!(self.link.hand_over(ticket, unexecuted));
+        let can_queue = |bytes| self.thread.limits().can_queue(0, bytes, self.thread.shared.registry.memory_bytes());
+        let mut returning = pin!(self.link.hand_over(ticket, unexecuted, can_queue));
         let counted = poll_fn(|cx| {
             let polled = returning.as_mut().poll(cx);
             count_as_client_memory(&self.thread, &self.link, &self.client);

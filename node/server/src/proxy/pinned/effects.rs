@@ -30,7 +30,9 @@ pub(super) struct Request {
 pub(super) enum Effect {
     Nothing,
     BeginsTransaction,
-    EndsTransaction,
+    EndsTransaction {
+        is_exec: bool,
+    },
     Watches,
     Unwatches,
     /// The request may change the connection's state.
@@ -63,7 +65,7 @@ impl PinnedConnection {
                         Some(effect) => {
                             self.is_queueing = match effect {
                                 Effect::BeginsTransaction => true,
-                                Effect::EndsTransaction | Effect::Resets => false,
+                                Effect::EndsTransaction { .. } | Effect::Resets => false,
                                 _ => self.is_queueing,
                             };
                             let is_silent = self.mode != ReplyMode::On;
@@ -101,7 +103,7 @@ impl PinnedConnection {
                 return None;
             }
             b"multi" => Effect::BeginsTransaction,
-            b"exec" | b"discard" => Effect::EndsTransaction,
+            name @ (b"exec" | b"discard") => Effect::EndsTransaction { is_exec: name == b"exec" },
             b"watch" => Effect::Watches,
             b"unwatch" => Effect::Unwatches,
             b"reset" => Effect::Resets,
@@ -208,16 +210,16 @@ impl PinnedConnection {
         match effect {
             Effect::BeginsTransaction if is_error => self.is_queueing &= self.in_transaction,
             // An EXEC or DISCARD without a transaction leaves the watches as they are.
-            _ if is_error && !(self.in_transaction && matches!(effect, Effect::EndsTransaction)) => {}
+            _ if is_error && !(self.in_transaction && matches!(effect, Effect::EndsTransaction { .. })) => {}
             Effect::BeginsTransaction => {
                 // If the request is resent, it has the same effect.
                 self.in_transaction = true;
             }
-            Effect::EndsTransaction => {
+            Effect::EndsTransaction { is_exec } => {
                 ends = true;
                 self.watches = false;
                 // Which changes EXEC has applied is unknown, so the state can no longer be replayed.
-                if self.has_queued_state && !is_error {
+                if self.has_queued_state && is_exec && !is_error {
                     self.state.bind();
                 }
             }

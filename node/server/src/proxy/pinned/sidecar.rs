@@ -43,7 +43,8 @@ impl WithSidecar {
 
     pub(super) fn record_reply(&mut self, effect: &Effect, aborts: bool) {
         self.is_confirming = false;
-        self.is_aborted = (self.is_aborted || aborts) && !matches!(effect, Effect::EndsTransaction | Effect::Resets);
+        self.is_aborted =
+            (self.is_aborted || aborts) && !matches!(effect, Effect::EndsTransaction { .. } | Effect::Resets);
         self.sidecar.mark_changed_if(!matches!(effect, Effect::Nothing | Effect::Waits(_)));
     }
 }
