@@ -32,7 +32,7 @@ use std::time::Duration;
 pub use driver::{Driver, DriverParts, RingRequest};
 pub(crate) use driver::{LogGuard, Upstream};
 pub use handle::{ControlHandle, start_leaving};
-pub(crate) use moves::{ImportRequest, Imports, Piece, is_scan_done};
+pub(crate) use moves::{ImportRequest, Piece, is_scan_done};
 use ringmaster_engine::{Engine, GarbageBatch};
 use ringmaster_replica::{Gate, Input, LeaderCore, MemberCore, Mono};
 use ringmaster_ring::{

@@ -1,7 +1,7 @@
 //! The target's side of a slot migration stream. Each import runs in its own task for as long as the replica core
 //! requests it.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use tokio::sync::{Semaphore, SemaphorePermit, mpsc, oneshot, watch};
 use super::arrival::Arrival;
 use super::frame::{SourceFrame, Taken, TargetFrame};
 use super::time_slice::TimeSlice;
-use crate::control::{Driver, ImportRequest, Imports, Piece, is_scan_done};
+use crate::control::{Driver, ImportRequest, Piece, is_scan_done};
 use crate::peer::{Identity, Purpose, write_frame};
 use crate::replication::receive::{ReceiveError, connect_to, read_with_payload};
 
@@ -49,15 +49,19 @@ enum StreamError {
 /// Opens each import stream that the replica core requests, and reports to the core when it ends.
 pub async fn import_slots<E: Env>(driver: Arc<Driver<E>>, identity: Identity) {
     let mut wanted = driver.imports();
-    let mut begun = BTreeSet::new();
+    // Each session has a channel of its own. Tokio wakes the receivers of one channel in random order, which a
+    // simulation could not repeat.
+    let mut sessions = BTreeMap::new();
     loop {
         let imports = wanted.borrow_and_update().clone();
-        begun.retain(|stream| imports.contains_key(stream));
+        sessions.retain(|stream, _| imports.contains_key(stream));
         for (stream, importing) in imports {
-            if begun.insert(stream) {
-                let session = Session { driver: Arc::clone(&driver), importing, wanted: driver.imports() };
-                driver.env().spawn(session.run(identity.clone()));
-            }
+            let start = || {
+                let (sender, may_begin) = watch::channel(false);
+                driver.env().spawn(Session { driver: Arc::clone(&driver), importing, may_begin }.run(identity.clone()));
+                sender
+            };
+            sessions.entry(stream).or_insert_with(start).send_replace(importing.may_begin);
         }
         if wanted.changed().await.is_err() {
             return;
@@ -120,14 +124,15 @@ impl<'a> PieceGroup<'a> {
 struct Session<E: Env> {
     driver: Arc<Driver<E>>,
     importing: ImportRequest,
-    wanted: watch::Receiver<Imports>,
+    /// Closed once the core no longer wants the import.
+    may_begin: watch::Receiver<bool>,
 }
 
 impl<E: Env> Session<E> {
     async fn run(mut self, identity: Identity) {
         let ImportRequest { stream, slots, source, .. } = self.importing;
-        let mut wanted = self.wanted.clone();
-        let stopped = async move { drop(wanted.wait_for(|imports| !imports.contains_key(&stream)).await) };
+        let mut may_begin = self.may_begin.clone();
+        let stopped = async move { drop(may_begin.wait_for(|_| false).await) };
         let broken = tokio::select! {
             biased;
             () = stopped => StreamError::Stopped,
@@ -172,7 +177,7 @@ impl<E: Env> Session<E> {
         if start == MoveStart::Walk {
             // The core permits emptying the slots only once none of its pending proposals depends on their current
             // data.
-            drop(self.wanted.wait_for(|imports| imports.get(&id).is_some_and(|import| import.may_begin)).await);
+            self.may_begin.wait_for(|may_begin| *may_begin).await.map_err(|_| StreamError::Stopped)?;
         }
         tracing::info!(%slots, from = %shard, ?start, whole, "slots are taken in");
         let initial = Taken { position: at, whole };
