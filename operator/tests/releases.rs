@@ -93,7 +93,12 @@ fn adopt(release: &Path, lost: Option<&str>) -> (Playground, TempDir) {
     lost.iter().for_each(|lost| fs::remove_dir_all(folder.join(lost)).unwrap());
     let cluster = manifest_with(release, &format!("adoptVolumesOf: '{}'", read(release, "uid").trim()));
     let variables = [("RINGMASTER_PLAYGROUND_VOLUMES", folder.to_str().unwrap())];
-    (Playground::start_with_variables(&cluster, &variables), scratch)
+    let mut playground = Playground::start_with_variables(&cluster, &variables);
+    // A bucket's connections are closed when its new CacheBucket takes it over.
+    for rest in cluster.split("kind: CacheBucket\nmetadata: {name: ").skip(1) {
+        playground.driver.wait_for_line(&format!("Bucket {}:", rest.split('}').next().unwrap())).unwrap();
+    }
+    (playground, scratch)
 }
 
 /// Waits until all three members are in sync, and their ring is at this version's level.
