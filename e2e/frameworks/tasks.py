@@ -76,3 +76,9 @@ def count(url, number):
 
 def break_down():
     raise ValueError("on purpose")
+
+
+def worker_address():
+    """The address under which the RQ worker that runs this job has registered itself."""
+    job = rq.get_current_job()
+    return job.connection.hget(f"rq:worker:{job.worker_name}", "ip_address")

@@ -33,7 +33,7 @@ def test_bullmq_lists_its_workers_and_drains_a_backlog_while_a_neighbour_is_serv
 
 def test_an_rq_worker_finds_its_address_and_does_a_job(uris, program):
     connection = redis.Redis.from_url(uris["jobs"][0])
-    job = rq.Queue("main", connection=connection).enqueue(tasks.double, 21)
+    # The job reads the address, because RQ sometimes takes 60 s to exit, and its record expires in that time.
+    job = rq.Queue("main", connection=connection).enqueue(tasks.worker_address)
     program(sys.executable, "-m", "rq.cli", "worker", "--burst", "--name", "w", "--url", uris["jobs"][1], "main")
-    assert job.return_value(refresh=True) == 42
-    assert connection.hget("rq:worker:w", "ip_address").startswith(b"127.0.0.1:")
+    assert job.return_value(refresh=True).startswith(b"127.0.0.1:")
