@@ -15,7 +15,7 @@ fuzz_target!(|input: &[u8]| {
     let engine = Engine::new(config());
     let copy = Engine::new(config());
     let ctx =
-        Ctx { now: UnixMs(1_700_000_000_000), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
+        Ctx::new(UnixMs(1_700_000_000_000), Database::ZERO, &|_| true);
     let mut source = Source(input);
     let mut model = Model::default();
     while let Some((args, expected)) = model.step(&mut source) {

@@ -25,7 +25,7 @@ fn crc64(bytes: &[u8]) -> u64 {
 
 fn call(engine: &Engine, args: &[&[u8]]) -> Vec<u8> {
     let ctx =
-        Ctx { now: UnixMs(1_700_000_000_000), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
+        Ctx::new(UnixMs(1_700_000_000_000), Database::ZERO, &|_| true);
     let mut reply = ReplyBuf::new(Protocol::Resp3);
     let spec = lookup(args[0]).expect("a command");
     engine.execute(spec, args, &ctx, &mut reply);
@@ -34,7 +34,7 @@ fn call(engine: &Engine, args: &[&[u8]]) -> Vec<u8> {
 
 fn digest(engine: &Engine, key: &[u8]) -> Vec<u8> {
     let ctx =
-        Ctx { now: UnixMs(1_700_000_000_000), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
+        Ctx::new(UnixMs(1_700_000_000_000), Database::ZERO, &|_| true);
     let mut reply = ReplyBuf::new(Protocol::Resp2);
     engine.debug_digest_values(&[key], &ctx, &mut reply);
     reply.take()

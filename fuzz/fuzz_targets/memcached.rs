@@ -37,7 +37,7 @@ fn frames<'a>(bytes: &'a [u8], pieces: &[usize]) -> Vec<Arrival<'a>> {
 
 fn execute(engine: &Engine, args: &[&[u8]], now: UnixMs) {
     let mut reply = ReplyBuf::default();
-    let ctx = Ctx { now, db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
+    let ctx = Ctx::new(now, Database::ZERO, &|_| true);
     let _ = engine.execute(lookup(args[0]).unwrap(), args, &ctx, &mut reply);
     assert!(!reply.is_empty() && !reply.as_bytes().starts_with(b"-ERR"), "{reply:?}");
 }

@@ -22,7 +22,7 @@ const COMMANDS: [&str; 8] = [
 
 static ENGINE: LazyLock<Engine> = LazyLock::new(|| {
     let engine = Engine::new(EngineConfig::default());
-    let ctx = Ctx { now: UnixMs(1), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
+    let ctx = Ctx::new(UnixMs(1), Database::ZERO, &|_| true);
     for line in COMMANDS {
         let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
         engine.execute(lookup(args[0]).expect("a command"), &args, &ctx, &mut ReplyBuf::new(Protocol::Resp2));

@@ -74,12 +74,7 @@ fn fill(engine: &Engine, count: u64) {
 fn run(engine: &Engine, args: &[&[u8]]) {
     let spec = lookup(args.first().unwrap()).unwrap();
     let mut reply = ReplyBuf::new(Protocol::Resp2);
-    let executed = engine.execute(
-        spec,
-        args,
-        &Ctx { now: UnixMs(1), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None },
-        &mut reply,
-    );
+    let executed = engine.execute(spec, args, &Ctx::new(UnixMs(1), Database::ZERO, &|_| true), &mut reply);
     assert!(matches!(executed, ExecOutcome::Replied { .. }) && !reply.as_bytes().starts_with(b"-"));
 }
 

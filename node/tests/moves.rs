@@ -202,7 +202,7 @@ fn slots_are_not_frozen_until_the_targets_replicas_have_the_scanned_data() {
         let (holds, held) = mpsc::channel();
         scope.spawn(move || {
             let permit = |_| holds.send(()).is_ok() && released.recv().is_ok();
-            let ctx = Ctx { now: UnixMs(1), db: Database::ZERO, touches: false, permit: &permit, fetches: None };
+            let ctx = Ctx { touches: false, ..Ctx::new(UnixMs(1), Database::ZERO, &permit) };
             engine.execute(lookup(b"FLUSHALL").unwrap(), &[b"FLUSHALL"], &ctx, &mut ReplyBuf::default());
         });
         held.recv().unwrap();

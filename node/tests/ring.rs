@@ -263,7 +263,7 @@ async fn slow_link(port: u16, bytes_per_second: u32) {
 
 /// Writes at five times the bandwidth of the link to the replica, except while writes are paused.
 fn write_until(stop: &AtomicBool, engine: &Engine, held_until: &Mutex<Instant>) {
-    let ctx = Ctx { now: UnixMs(1), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
+    let ctx = Ctx::new(UnixMs(1), Database::ZERO, &|_| true);
     let value = [b'x'; 1_000];
     let mut keys = (0..KEYS).cycle().map(|key| key.to_string());
     while !stop.load(Ordering::Relaxed) {
@@ -334,7 +334,7 @@ async fn a_replica_that_gets_long_records_stays_in_sync() {
     let gate = primary.control.driver().gate();
     until("the first member serves", || gate.may_execute(Access::Write, boot_now()) == Admission::Yes).await;
     let run = async |args: &[&[u8]]| {
-        let ctx = Ctx { now: UnixMs(1), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
+        let ctx = Ctx::new(UnixMs(1), Database::ZERO, &|_| true);
         let mut reply = ReplyBuf::new(Protocol::Resp2);
         let executed = loop {
             match primary.engine.execute(lookup(args[0]).unwrap(), args, &ctx, &mut reply) {

@@ -514,6 +514,12 @@ pub(crate) fn is_superseded(members: &BTreeMap<MemberId, Member>, holder: Holder
 }
 
 impl Shard {
+    /// How often the shard has continued without all of its acknowledged writes, for any reason.
+    #[must_use]
+    pub fn all_losses(&self) -> u32 {
+        self.losses.saturating_add(self.disks.tails_lost).saturating_add(self.stale.resumes)
+    }
+
     /// A shard in its first epoch.
     pub(crate) fn new(slots: Vec<SlotRange>, primary: Holder, in_sync: BTreeMap<MemberId, BootId>) -> Self {
         Self {

@@ -115,6 +115,9 @@ pub enum Feature {
     SyncRequests,
     /// A retired member sends heartbeats to sidecars.
     RetiredHeartbeats,
+    /// A write that comes through a sidecar leaves a receipt: new record operations, and `NEXTNAME` on forwarded
+    /// connections.
+    Receipts,
 }
 
 impl Feature {
@@ -142,6 +145,7 @@ impl Feature {
             | Self::ExportSnapshots
             | Self::FollowedExactly
             | Self::RetiredHeartbeats
+            | Self::Receipts
             | Self::SyncRequests => FeatureLevel(16),
         }
     }

@@ -33,7 +33,7 @@ pub(super) fn times_us() -> anyhow::Result<[f64; 3]> {
 }
 
 fn write(engine: &Engine, set: &CommandSpec, keys: &[String]) {
-    let ctx = Ctx { now: UnixMs(1), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
+    let ctx = Ctx::new(UnixMs(1), Database::ZERO, &|_| true);
     let mut reply = ReplyBuf::default();
     for (_, key) in (0..WRITES).zip(keys.iter().cycle()) {
         engine.execute(set, &[b"set", key.as_bytes(), &[b'x'; 100]], &ctx, &mut reply);

@@ -142,7 +142,7 @@ impl Replay {
     }
 
     fn execute(&mut self, args: &[&[u8]]) -> Option<&[u8]> {
-        let ctx = Ctx { now: self.now, db: self.layout.db(), touches: true, permit: &|_| true, fetches: None };
+        let ctx = Ctx::new(self.now, self.layout.db(), &|_| true);
         self.reply.truncate(0);
         self.engine.execute(lookup(args.first()?)?, args, &ctx, &mut self.reply);
         Some(self.reply.as_bytes())

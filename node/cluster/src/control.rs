@@ -33,10 +33,10 @@ pub use driver::{Driver, DriverParts, RingRequest};
 pub(crate) use driver::{LogGuard, Upstream};
 pub use handle::{ControlHandle, start_leaving};
 pub(crate) use moves::{ImportRequest, Piece, is_scan_done};
-use ringmaster_engine::{Engine, GarbageBatch};
+use ringmaster_engine::{Engine, GarbageBatch, UnixMs};
 use ringmaster_replica::{Gate, Input, LeaderCore, MemberCore, Mono};
 use ringmaster_ring::{
-    Address, Command, FeatureLevel, Formation, Holder, MemberId, Presence, Rejection, Ring, RingEpoch, ShardId,
+    Address, Command, FeatureLevel, Formation, Holder, MemberId, Presence, Rejection, Ring, RingEpoch, Shard, ShardId,
 };
 use ringmaster_runtime::env::{Env, Listener};
 use ringmaster_runtime::feed::Listeners;
@@ -325,6 +325,7 @@ impl<E: Env> Control<E> {
     async fn watch_view(self: Arc<Self>) {
         let mut rings = self.view.subscribe();
         let mut work_versions = None;
+        let mut losses = 0;
         loop {
             let ring = rings.borrow_and_update().clone();
             if let Some(ring) = ring {
@@ -337,6 +338,11 @@ impl<E: Env> Control<E> {
                 self.limit_hold(&ring);
                 self.driver.update_log_retention();
                 self.driver.engine().set_feature_level(ring.feature_level);
+                let shard = self.config.shard.and_then(|id| ring.shards.get(&id));
+                if let Some(more) = shard.map(Shard::all_losses).filter(|count| *count > losses) {
+                    losses = more;
+                    self.driver.engine().receipts.forget_until(UnixMs(self.env.wall_ms()));
+                }
                 match creates_work {
                     true => drop(self.driver.handle(Input::Ring(ring))),
                     false => self.driver.handle_ring_of_others(ring),

@@ -34,6 +34,7 @@ mod long_record;
 mod lookups;
 mod maintenance;
 mod memory_limits;
+mod named;
 mod observe;
 mod prefetch;
 mod quota;
@@ -66,6 +67,7 @@ use crate::keyspace::{Garbage, Key, LANE_COUNT, Lane, LaneShared, Seed, is_bucke
 use crate::libraries::Libraries;
 use crate::log::ShardLog;
 use crate::permit::{Access, Permit};
+use crate::receipts::Receipts;
 use crate::resp::ReplyBuf;
 use crate::slots::{SlotState, SlotStates};
 use crate::table::{CommandSpec, Flags, Handler, Keys};
@@ -92,6 +94,7 @@ pub use lane_locks::LaneLocks;
 use lanes::{Lanes, LockedLanes};
 pub use maintenance::ExpiryCycle;
 pub use memory_limits::MemoryLimits;
+pub use named::Named;
 pub use observe::{Cause, ChangeNotifier, KeyChange, KeyChanges};
 pub use prefetch::PREFETCH_MAX;
 pub(crate) use refills::Token;
@@ -142,11 +145,21 @@ pub struct Ctx<'a> {
     /// With a disk tier, a request that must wait for the disk returns `NotPermitted`, and `fetches` wakes its client
     /// when it should be retried. With `None`, the execution blocks on the disk.
     pub fetches: Option<&'a Fetches>,
+    /// Set for a request that must run at most once, although a sidecar may offer it again.
+    pub named: Option<&'a Named>,
+}
+
+impl<'a> Ctx<'a> {
+    /// A context whose reads count as a use, and that blocks on the disk.
+    #[must_use]
+    pub fn new(now: UnixMs, db: Database, permit: Permit<'a>) -> Self {
+        Self { now, db, touches: true, permit, fetches: None, named: None }
+    }
 }
 
 impl fmt::Debug for Ctx<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { now, db, touches, permit: _, fetches: _ } = self;
+        let Self { now, db, touches, permit: _, fetches: _, named: _ } = self;
         f.debug_struct("Ctx").field("now", now).field("db", db).field("touches", touches).finish_non_exhaustive()
     }
 }
@@ -210,6 +223,7 @@ pub struct Engine {
     pub hit_curves: HitCurves,
     pub script_caches: ScriptCaches,
     pub libraries: Libraries,
+    pub receipts: Receipts,
     pub compression: Compression,
     /// Keys with blocked requests that could not be served yet and must be retried.
     waiter_retries: blocking::Retries,
@@ -264,6 +278,7 @@ impl Engine {
             hit_curves: HitCurves::default(),
             script_caches: ScriptCaches::default(),
             libraries: Libraries::default(),
+            receipts: Receipts::default(),
             compression: Compression::default(),
             waiter_retries: blocking::Retries::default(),
             waiter_arrivals: AtomicU64::new(0),
@@ -340,12 +355,16 @@ impl Engine {
         if !txn.request_access_for(spec) {
             return ExecOutcome::NotPermitted;
         }
+        if let Some(outcome) = self.recall(&txn, reply) {
+            return outcome;
+        }
+        let start = reply.len();
         txn.slot = slot;
         if let (Some(location), [_, key, ..]) = (first_key, args) {
             txn.cache_key(key, location);
         }
         if condition(&txn) && self.try_run(spec, args, &mut txn, reply) {
-            return self.finish(&mut txn);
+            return self.finish_request(&mut txn, reply, start);
         }
         self.defer(&mut txn)
     }
@@ -511,6 +530,10 @@ impl Engine {
         if may_use_any_key && self.slots.has_parked() || watches.iter().any(is_parked) {
             return ExecOutcome::NotPermitted;
         }
+        if let Some(outcome) = self.recall(&txn, reply) {
+            return outcome;
+        }
+        let reply_start = reply.len();
         let growing = queued.iter().filter(|command| command.spec.flags.has(Flags::DENYOOM));
         let added_bytes = growing.flat_map(|command| command.args).map(|arg| arg.len()).sum();
         txn.can_defer = true;
@@ -535,7 +558,7 @@ impl Engine {
             Err(CommandError::NotPermitted) => return self.defer(&mut txn),
             Err(error) => {
                 reply.error(&format!("EXECABORT Transaction discarded because of: {error}"));
-                return self.finish(&mut txn);
+                return self.finish_request(&mut txn, reply, reply_start);
             }
         };
         txn.can_defer = false;
@@ -544,7 +567,7 @@ impl Engine {
         if watches.iter().any(|watch| watch.has_changed(ctx.now) || has_migrated(watch)) {
             reply.null_array();
             txn.restore_stubs(stubs);
-            return self.finish(&mut txn);
+            return self.finish_request(&mut txn, reply, reply_start);
         }
         reply.array(queued.len());
         let mut suspension = None;
@@ -578,7 +601,7 @@ impl Engine {
             }
         }
         txn.restore_stubs(stubs);
-        self.finish(&mut txn)
+        self.finish_request(&mut txn, reply, reply_start)
     }
 
     /// Starts watching a key for WATCH. The returned [`Watch`] detects every later change of the key.

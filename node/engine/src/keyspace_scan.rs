@@ -230,7 +230,8 @@ impl Engine {
         let mut chunk = Chunk::new(self, bytes_max);
         // Dictionaries, scripts and libraries belong to no slot, and are sent first. They change before their record is
         // appended, so each change is in this chunk or in a later record.
-        if cursor == start {
+        let begins = cursor == start;
+        if begins {
             lane.dictionaries.describe().for_each(|(owner, add)| chunk.writer.push(&Effect::Dictionary(owner, add)));
             self.script_caches.describe(|effect| chunk.writer.push(effect));
             self.libraries.describe().for_each(|change| chunk.writer.push(&Effect::Libraries { change: &change }));
@@ -248,6 +249,9 @@ impl Engine {
         if let Some((imports, required_ring, sources)) = shard_state {
             chunk.describe_imports(&imports, required_ring);
             sources.iter().for_each(|at| chunk.writer.push(&Effect::Source { position: &at.encode() }));
+        }
+        if begins {
+            self.describe_receipts(scope, &mut chunk.writer);
         }
         Ok(PendingChunk::new(self, ChunkInfo { next, at, entries: chunk.entries }, chunk.writer, chunk.cold))
     }

@@ -32,6 +32,7 @@ mod log;
 pub mod memcached;
 mod permit;
 mod rdb;
+mod receipts;
 mod record;
 mod resp;
 mod simd;
@@ -45,7 +46,7 @@ pub use commands::{
 };
 pub use engine::{
     AwaitedKeys, BadPiece, BlockingOutcome, BucketLimits, CallOutcome, Cause, Ctx, Engine, EngineConfig, ExecOutcome,
-    GarbageBatch, KeyChange, KeyChanges, KeyLocation, LaneBusy, PREFETCH_MAX, PieceBuilder, QueuedScript,
+    GarbageBatch, KeyChange, KeyChanges, KeyLocation, LaneBusy, Named, PREFETCH_MAX, PieceBuilder, QueuedScript,
     QueuedScriptFn, RefillCounts, ScriptCall, ScriptFn, ScriptTxn, SessionFn, SuspendFn, TransactionHooks, TxnCommand,
     Waiter, WaiterReply, Watch,
 };
@@ -69,7 +70,8 @@ pub use libraries::{Function, Libraries, Library, LibraryChange};
 pub use log::{Batch, HeldThrough, Lag, ShardLog, Trimmed};
 pub use permit::{Access, Permit};
 pub use rdb::{BadRdb, Pieces, RdbKey, RdbReader, dump_libraries, read_libraries};
-pub use record::{BadRecord, BucketId, CacheChange, Import, ScriptId, script_id};
+pub use receipts::{Receipts, RequestName, Unresolved};
+pub use record::{BadRecord, BucketId, CacheChange, Import, ScriptId, SessionId, script_id};
 pub use resp::{
     Lookups, ParseLimits, ParseStatus, Protocol, ProtocolError, ReplyBuf, RequestParser, parse_int, reserve_for,
     short_request, text_of, write_double,

@@ -17,6 +17,7 @@
 
 mod encoding;
 mod import;
+mod receipts;
 mod scripts;
 #[cfg(test)]
 mod tests;
@@ -35,6 +36,8 @@ pub(crate) use encoding::{
     split_frame, take_bytes, take_range, take_u8, take_u64, take_varint, write_bytes, write_range, write_varint,
 };
 pub use import::Import;
+pub use receipts::SessionId;
+pub(crate) use receipts::{Receipt, ReceiptChange};
 pub use scripts::{BucketId, CacheChange, ScriptId, script_id};
 pub(crate) use writer::RecordWriter;
 
@@ -242,6 +245,8 @@ pub(crate) enum Effect<'a> {
         tag: Tag,
         slots: SlotRange,
     },
+    /// It changes no data. Exists since level 16.
+    Receipts(ReceiptChange<'a>),
 }
 
 /// The bytes are not a valid record, or do not match the data that they should change. The replica has diverged: it
@@ -326,6 +331,10 @@ mod op {
     pub(super) const FLUSH_TAG: u8 = 84;
     /// Exists since level 12.
     pub(super) const SOURCE: u8 = 85;
+    /// These three exist since level 16. `receipts` owns the format of what follows.
+    pub(super) const RECEIPT: u8 = 86;
+    pub(super) const FENCE: u8 = 87;
+    pub(super) const HORIZON: u8 = 88;
 }
 
 /// The effects of one record's content, in order. The iterator ends after the first error.
@@ -422,6 +431,9 @@ impl<'a> Effects<'a> {
                 return Ok(Effect::Swap([take()?, take()?]));
             }
             op::ADD_DICTIONARY | op::DROP_DICTIONARY => return read_dictionary(tagged, rest).ok_or(BadRecord::Short),
+            op::RECEIPT..=op::HORIZON => {
+                return ReceiptChange::read(tagged, rest).map(Effect::Receipts).ok_or(BadRecord::Short);
+            }
             op::FLUSH_SLOTS..=op::FLUSH_TAG => return read_slot_effect(tagged, rest).ok_or(BadRecord::Short),
             _ => {}
         }

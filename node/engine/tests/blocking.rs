@@ -29,7 +29,7 @@ fn attempt(engine: &Engine, line: &str, protocol: Protocol) -> Result<BlockedCal
     let mut reply = ReplyBuf::new(protocol);
     let mut created = None;
     let woken = Arc::new(AtomicUsize::new(0));
-    let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
+    let ctx = Ctx::new(NOW, Database::ZERO, &|_| true);
     let attempt = engine.execute_or_wait(spec, &args, &ctx, &mut reply, |args| {
         let woken = Arc::clone(&woken);
         let wake = move || {
@@ -80,13 +80,8 @@ fn a_waiter_that_could_not_be_served_is_served_once_writes_are_permitted() {
     let waiting = wait(&engine, "BLPOP {k} 0");
     // The lease expires while the push is executed.
     let gate_checks = AtomicUsize::new(0);
-    let ctx = Ctx {
-        now: NOW,
-        db: Database::ZERO,
-        touches: true,
-        permit: &|_| gate_checks.fetch_add(1, Ordering::Relaxed) == 0,
-        fetches: None,
-    };
+    let permit = |_| gate_checks.fetch_add(1, Ordering::Relaxed) == 0;
+    let ctx = Ctx::new(NOW, Database::ZERO, &permit);
     engine.execute(lookup(b"RPUSH").unwrap(), &[b"RPUSH", b"{k}", b"1"], &ctx, &mut ReplyBuf::new(Protocol::Resp2));
     engine.retry_waiters(NOW, &|_| false);
     assert_eq!(waiting.reply(), None);
@@ -139,7 +134,7 @@ fn a_transaction_serves_waiters_only_after_it_ends() {
     let queued: Vec<TxnCommand<'_>> =
         args.iter().map(|args| TxnCommand { spec: lookup(args[0]).unwrap(), args }).collect();
     let mut reply = ReplyBuf::default();
-    let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
+    let ctx = Ctx::new(NOW, Database::ZERO, &|_| true);
     let executed = engine.execute_transaction(&queued, &[], &ctx, &mut |_, _| None, &mut reply);
     assert_eq!(executed, ExecOutcome::Replied { after: Seq(1), wrote: true });
     assert_eq!(show(reply.as_bytes()), "[1 1 1 (nil)]", "it never waits");
@@ -323,7 +318,7 @@ fn a_group_with_the_name_of_a_key_does_not_hide_that_key() {
     let args: Vec<Vec<&[u8]>> = lines.iter().map(|line| line.iter().map(Vec::as_slice).collect()).collect();
     let queued: Vec<TxnCommand<'_>> =
         args.iter().map(|args| TxnCommand { spec: lookup(args[0]).unwrap(), args }).collect();
-    let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
+    let ctx = Ctx::new(NOW, Database::ZERO, &|_| true);
     engine.execute_transaction(&queued, &[], &ctx, &mut |_, _| None, &mut ReplyBuf::default());
     assert_eq!((stream.reply(), list.reply().as_deref()), (None, Some("[\"jobs\" \"x\"]")));
 }

@@ -35,7 +35,7 @@ fn with_buckets(bytes_max: u64) -> Engine {
 }
 
 fn ctx(db: Database) -> Ctx<'static> {
-    Ctx { now: NOW, db, touches: true, permit: &always, fetches: None }
+    Ctx::new(NOW, db, &always)
 }
 
 fn call(txn: &mut ScriptTxn<'_, '_>, line: &str) -> CallOutcome {

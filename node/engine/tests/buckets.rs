@@ -153,7 +153,7 @@ fn no_request_grows_a_bucket_far_beyond_its_memory() {
     let args: Vec<[&[u8]; 4]> = keys.iter().map(|key| [b"SETRANGE", key.as_bytes(), b"9000", b"x"]).collect();
     let queued: Vec<TxnCommand<'_>> =
         args.iter().map(|args| TxnCommand { spec: lookup(args[0]).unwrap(), args }).collect();
-    let ctx = Ctx { now: NOW, db: Database::from_byte(SHOP), touches: true, permit: &always, fetches: None };
+    let ctx = Ctx::new(NOW, Database::from_byte(SHOP), &always);
     engine.execute_transaction(&queued, &[], &ctx, &mut |_, _| None, &mut ReplyBuf::new(Protocol::Resp2));
     assert!((10_000..=30_000).contains(&engine.bucket_use(SHOP).bytes), "{:?}", engine.bucket_use(SHOP));
 }

@@ -73,7 +73,7 @@ fn a_no_touch_client_resets_idle_time_only_with_touch() {
     let engine = engine();
     let later = UnixMs(NOW.0 + 10_000);
     assert_eq!(crate::common::run(&engine, "SET k v"), "OK");
-    let ctx = Ctx { now: later, db: Database::ZERO, touches: false, permit: &|_| true, fetches: None };
+    let ctx = Ctx { touches: false, ..Ctx::new(later, Database::ZERO, &|_| true) };
     for (args, idle_s) in [(&[&b"get"[..], b"k"][..], "10"), (&[b"strlen", b"k"], "10"), (&[b"touch", b"k"], "0")] {
         engine.execute(lookup(args[0]).unwrap(), args, &ctx, &mut ReplyBuf::default());
         assert_eq!(

@@ -212,7 +212,7 @@ fn a_dictionary_is_replaced_when_the_data_changes_or_after_a_day_and_clients_not
     primary.settle(DAY_MS);
     assert!(primary.engine.log().end().seq.0 > end.seq.0 + 2_000 && primary.usage(0).dictionaries == 1);
     assert_eq!(run_at(&primary.engine, "OBJECT IDLETIME k7", later), idle);
-    let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &always, fetches: None };
+    let ctx = Ctx::new(NOW, Database::ZERO, &always);
     let mut reply = ReplyBuf::default();
     primary.engine.execute_transaction(&[], &[watch], &ctx, &mut |_, _| None, &mut reply);
     assert_eq!(reply.as_bytes(), b"*0\r\n");

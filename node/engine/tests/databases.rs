@@ -198,7 +198,7 @@ fn large_writes_and_transactions_do_not_overfill_a_rejecting_bucket() {
         assert_eq!(run_on(&engine, JOBS, &line), "(error) OOM the bucket is full");
     }
     let push = TxnCommand { spec: lookup(b"rpush").unwrap(), args: &[b"rpush", b"other", &[0; 1_000]] };
-    let ctx = Ctx { now: NOW, db: JOBS, touches: true, permit: &always, fetches: None };
+    let ctx = Ctx::new(NOW, JOBS, &always);
     for count in [60, 20] {
         engine.execute_transaction(&vec![push; count], &[], &ctx, &mut |_, _| None, &mut ReplyBuf::default());
     }

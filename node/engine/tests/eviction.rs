@@ -239,7 +239,7 @@ fn writes_evict_from_other_lanes_while_the_lane_with_most_keys_is_locked() {
         assert_eq!(replies.unwrap(), ["30001"; 20]);
         true
     };
-    let ctx = Ctx { now: cache.now, db: cache.db, touches: true, permit: &write_meanwhile, fetches: None };
+    let ctx = Ctx::new(cache.now, cache.db, &write_meanwhile);
     cache.engine.execute(lookup(b"GET").unwrap(), &[b"GET", b"{app}0"], &ctx, &mut ReplyBuf::default());
     assert!(cache.engine.removals.evicted_keys() > 10);
 }

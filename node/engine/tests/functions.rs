@@ -13,7 +13,7 @@ fn library(name: &str, function: &str) -> Library {
 
 fn change(engine: &Engine, change: &LibraryChange) -> String {
     let mut reply = ReplyBuf::default();
-    let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &always, fetches: None };
+    let ctx = Ctx::new(NOW, Database::ZERO, &always);
     assert!(matches!(engine.change_libraries(change, &ctx, &mut reply), ExecOutcome::Replied { .. }));
     String::from_utf8(reply.take()).unwrap()
 }

@@ -238,7 +238,7 @@ fn a_transaction_cannot_copy_a_value_more_often_than_memory_allows() {
     engine.set_maxmemory(8 << 20, Eviction::NoEviction);
     assert_eq!(run(&engine, "SETRANGE a 1999999 x"), "2000000");
     let copy = TxnCommand { spec: lookup(b"copy").unwrap(), args: &[b"copy", b"a", b"b", b"REPLACE"] };
-    let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &always, fetches: None };
+    let ctx = Ctx::new(NOW, Database::ZERO, &always);
     let mut reply = ReplyBuf::default();
     engine.execute_transaction(&vec![copy; 100], &[], &ctx, &mut |_, _| None, &mut reply);
     let reply = String::from_utf8(reply.take()).unwrap();

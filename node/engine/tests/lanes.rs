@@ -25,7 +25,7 @@ fn while_locked(engine: &Engine, key: &str, work: impl Fn()) {
         work();
         true
     };
-    let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &permit, fetches: None };
+    let ctx = Ctx::new(NOW, Database::ZERO, &permit);
     engine.execute(lookup(b"get").unwrap(), &[b"get", key.as_bytes()], &ctx, &mut ReplyBuf::default());
 }
 

@@ -32,7 +32,7 @@ fn each_key_that_a_command_reads_is_a_hit_or_a_miss() {
         run(&engine, "SET text x");
         run(&engine, "SADD set 1 2");
         let args: Vec<&[u8]> = request.split(' ').map(str::as_bytes).collect();
-        let ctx = Ctx { now: NOW, db: Default::default(), touches: true, permit: &|_| true, fetches: None };
+        let ctx = Ctx::new(NOW, Default::default(), &|_| true);
         let mut reply = ReplyBuf::default();
         engine.execute(lookup(args[0]).unwrap(), &args, &ctx, &mut reply);
         assert_eq!(reply.take_lookups(), Lookups { hits, misses }, "{request}");

@@ -88,7 +88,7 @@ fn without_a_permit_nothing_is_expired_evicted_or_executed() {
         let args = words(line);
         let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
         let mut reply = ReplyBuf::new(Protocol::Resp2);
-        let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &never, fetches: None };
+        let ctx = Ctx::new(NOW, Database::ZERO, &never);
         let executed = engine.execute(lookup(args[0]).unwrap(), &args, &ctx, &mut reply);
         assert_eq!(executed, ExecOutcome::NotPermitted, "{line}");
         assert!(reply.is_empty(), "{line}");
@@ -113,7 +113,7 @@ fn the_permit_is_checked_for_the_access_that_the_command_needs() {
         requested.set(None);
         let args = words(line);
         let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
-        let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &permit, fetches: None };
+        let ctx = Ctx::new(NOW, Database::ZERO, &permit);
         engine.execute(lookup(args[0]).unwrap(), &args, &ctx, &mut ReplyBuf::new(Protocol::Resp2));
         assert_eq!(requested.get(), expected, "{line}");
     }
@@ -315,7 +315,7 @@ fn a_short_request_cannot_create_copies_that_exceed_the_memory_limit() {
     let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
     let mut reply = ReplyBuf::default();
     reply.limit(64 << 20);
-    let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &always, fetches: None };
+    let ctx = Ctx::new(NOW, Database::ZERO, &always);
     engine.execute(lookup(args[0]).unwrap(), &args, &ctx, &mut reply);
     assert!(reply.as_bytes().starts_with(b"*41\r\n$1044480\r\n"));
 }
@@ -420,7 +420,7 @@ fn transact(engine: &Engine, lines: &[&str], watches: &[ringmaster_engine::Watch
     let queued: Vec<TxnCommand<'_>> =
         args.iter().map(|args| TxnCommand { spec: lookup(args[0]).unwrap(), args }).collect();
     let mut reply = ReplyBuf::new(Protocol::Resp2);
-    let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
+    let ctx = Ctx::new(NOW, Database::ZERO, &|_| true);
     let mut session = |command: &TxnCommand<'_>, reply: &mut ReplyBuf| {
         reply.simple("SESSION");
         (command.spec.name == "select").then_some(Database::from_byte(1))
@@ -587,7 +587,7 @@ fn a_started_script_completes_however_far_a_spare_lags() {
         }
     };
     let mut reply = ReplyBuf::new(Protocol::Resp2);
-    let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
+    let ctx = Ctx::new(NOW, Database::ZERO, &|_| true);
     assert!(matches!(primary.execute_script(&call, &ctx, &mut script, &mut reply), ExecOutcome::Replied { .. }));
     assert_eq!(reply.as_bytes(), b"+OK\r\n".repeat(4));
 }

@@ -494,7 +494,7 @@ fn transact(engine: &Engine, lines: &[&str], watches: &[Watch]) -> (ExecOutcome,
     let args: Vec<Vec<&[u8]>> = lines.iter().map(|args| args.iter().map(Vec::as_slice).collect()).collect();
     let queued: Vec<TxnCommand<'_>> =
         args.iter().map(|args| TxnCommand { spec: lookup(args[0]).unwrap(), args }).collect();
-    let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &always, fetches: None };
+    let ctx = Ctx::new(NOW, Database::ZERO, &always);
     let mut reply = ReplyBuf::new(Protocol::Resp2);
     let executed = engine.execute_transaction(&queued, watches, &ctx, &mut |_, _| None, &mut reply);
     let reply = reply.take();
@@ -582,7 +582,7 @@ fn libraries_after_migration(target_slots: &[SlotRange]) -> Vec<String> {
     let target = engine();
     let slots = slot_of("moved");
     let names = |engine: &Engine| engine.libraries.all().iter().map(|library| library.name.clone()).collect::<Vec<_>>();
-    let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &always, fetches: None };
+    let ctx = Ctx::new(NOW, Database::ZERO, &always);
     source.change_script_cache(None, CacheChange::Insert { body: b"return 1", is_pinned: true }, &ctx);
     target.change_script_cache(None, CacheChange::Insert { body: b"return 2", is_pinned: true }, &ctx);
     let change = |engine: &Engine, change| {
@@ -642,7 +642,7 @@ fn a_script_waits_for_a_parked_slot_that_it_did_not_declare() {
         let mut script = |txn: &mut ScriptTxn<'_, '_>, reply: &mut ReplyBuf| {
             let _outcome = txn.call(lookup(b"get").unwrap(), &[b"get", key.as_bytes()], reply);
         };
-        let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &always, fetches: None };
+        let ctx = Ctx::new(NOW, Database::ZERO, &always);
         source.execute_script(&call, &ctx, &mut script, &mut ReplyBuf::default())
     };
     assert!(matches!(read(&other), ExecOutcome::Replied { .. }));
@@ -665,7 +665,7 @@ fn a_script_does_not_reach_keys_of_another_shard_that_it_did_not_declare() {
     let mut script = |txn: &mut ScriptTxn<'_, '_>, reply: &mut ReplyBuf| {
         let _outcome = txn.call(lookup(b"del").unwrap(), &[b"del", b"{moved}a"], reply);
     };
-    let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &always, fetches: None };
+    let ctx = Ctx::new(NOW, Database::ZERO, &always);
     let mut reply = ReplyBuf::new(Protocol::Resp2);
     target.execute_script(&call, &ctx, &mut script, &mut reply);
     let expected = "(error) ERR Script attempted to access a non local key in a cluster node";

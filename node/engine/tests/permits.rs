@@ -41,7 +41,7 @@ fn assert_changes_nothing(mut work: impl FnMut(&Engine, &Ctx<'_>)) {
     let keys = engine.lanes.key_count();
     let data = digests(&engine);
     for db in [0, BUCKET].map(Database::from_byte) {
-        work(&engine, &Ctx { now: LATER, db, touches: true, permit: &only_reads, fetches: None });
+        work(&engine, &Ctx::new(LATER, db, &only_reads));
     }
     assert_eq!((engine.log().end(), engine.lanes.key_count()), (end, keys));
     assert!(digests(&engine) == data);

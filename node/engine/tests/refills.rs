@@ -112,7 +112,7 @@ impl World {
         let db = Database::from_byte((key / 2) as u8);
         let mut reply = ReplyBuf::new(Protocol::Resp2);
         let waiter = Waiter::new(spec, &args, db, Protocol::Resp2, || {});
-        let ctx = Ctx { now: self.now(), db, touches: true, permit: &always, fetches: None };
+        let ctx = Ctx::new(self.now(), db, &always);
         match self.engine.execute_or_wait(spec, &args, &ctx, &mut reply, |_| Arc::clone(&waiter)) {
             BlockingOutcome::Done(_) => Ok(show(reply.as_bytes())),
             BlockingOutcome::Waiting { .. } => Err(waiter),

@@ -21,7 +21,7 @@ const CALL: ScriptCall<'_> = ScriptCall {
 };
 
 fn ctx() -> Ctx<'static> {
-    Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &always, fetches: None }
+    Ctx::new(NOW, Database::ZERO, &always)
 }
 
 #[test]

@@ -14,7 +14,7 @@ fn pair() -> (Engine, Engine) {
 fn transaction(engine: &Engine, lines: &[String]) -> String {
     let args: Vec<Vec<&[u8]>> = lines.iter().map(|line| line.split(' ').map(str::as_bytes).collect()).collect();
     let queued: Vec<_> = args.iter().map(|args| TxnCommand { spec: lookup(args[0]).unwrap(), args }).collect();
-    let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &always, fetches: None };
+    let ctx = Ctx::new(NOW, Database::ZERO, &always);
     let mut reply = ReplyBuf::default();
     engine.execute_transaction(&queued, &[], &ctx, &mut |_, _| None, &mut reply);
     String::from_utf8(reply.take()).unwrap()

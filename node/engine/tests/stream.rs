@@ -422,7 +422,7 @@ fn a_scan_does_not_wait_for_a_running_command() {
         during.set(Some(scan()));
         true
     };
-    let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &permit, fetches: None };
+    let ctx = Ctx::new(NOW, Database::ZERO, &permit);
     let mut reply = ReplyBuf::new(Protocol::Resp2);
     primary.execute(lookup(b"SET").unwrap(), &[b"SET", b"a", b"1"], &ctx, &mut reply);
     assert_eq!(during.take(), Some(Err(ScanError::Busy)));

@@ -303,7 +303,7 @@ fn a_transaction_that_watches_a_flushed_key_fails() {
         let watch = engine.watch(Database::ZERO, b"k", NOW).unwrap();
         flush_tag(&engine, 0, &ALL_SLOTS, tag);
         let queued = [TxnCommand { spec: lookup(b"get").unwrap(), args: &[b"GET", b"k"] }];
-        let ctx = Ctx { now: NOW, db: Database::ZERO, touches: true, permit: &always, fetches: None };
+        let ctx = Ctx::new(NOW, Database::ZERO, &always);
         let mut reply = ReplyBuf::new(Protocol::Resp2);
         engine.execute_transaction(&queued, &[watch], &ctx, &mut |_, _| None, &mut reply);
         assert_eq!(reply.as_bytes(), expected.as_bytes());

@@ -37,7 +37,7 @@ impl Client {
     }
 
     fn ctx(&self) -> Ctx<'_> {
-        Ctx { now: self.now, db: Database::ZERO, touches: true, permit: &always, fetches: Some(&self.fetches) }
+        Ctx { fetches: Some(&self.fetches), ..Ctx::new(self.now, Database::ZERO, &always) }
     }
 
     /// Runs one command, or several as a transaction. Returns `None` if the request was deferred.

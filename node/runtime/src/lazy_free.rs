@@ -213,7 +213,7 @@ mod tests {
 
     fn run(engine: &Engine, line: &str) {
         let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
-        let ctx = Ctx { now: UnixMs(1), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
+        let ctx = Ctx::new(UnixMs(1), Database::ZERO, &|_| true);
         engine.execute(lookup(args[0]).unwrap(), &args, &ctx, &mut ReplyBuf::new(Protocol::Resp2));
     }
 

@@ -18,7 +18,7 @@ fn write(served_by: &[(Arc<Engine>, Arc<Gate>)], key: u32) {
         for (engine, gate) in served_by {
             let ticket = gate.ticket(Access::Write);
             let permit = |_| gate.may_execute(Access::Write, boot_now()) == Admission::Yes;
-            let ctx = Ctx { now: UnixMs(1), db: Database::ZERO, touches: true, permit: &permit, fetches: None };
+            let ctx = Ctx::new(UnixMs(1), Database::ZERO, &permit);
             let set = lookup(b"SET").unwrap();
             let mut reply = ReplyBuf::new(Protocol::Resp2);
             let executed = engine.execute(set, &[b"SET", key.as_bytes(), b"value"], &ctx, &mut reply);

@@ -207,7 +207,7 @@ fn the_slow_log_has_normally_fast_commands_that_were_delayed() {
         };
         std::thread::scope(|scope| {
             scope.spawn(|| {
-                let ctx = Ctx { now: UnixMs(1), db: Database::ZERO, touches: true, permit: &permit, fetches: None };
+                let ctx = Ctx::new(UnixMs(1), Database::ZERO, &permit);
                 node.engine.execute(lookup(b"del").unwrap(), &[b"del", b"b"], &ctx, &mut ReplyBuf::default())
             });
             has_begun.recv().unwrap();

@@ -279,7 +279,7 @@ fn until_filtered(cluster: &InProcessCluster, publisher: &mut Client, marker: &m
     let sent =
         || match cluster.members[0].shared().samples().iter().find(|it| it.name == "messages_sent").unwrap().value {
             SampleValue::Counter(count) => count,
-            SampleValue::Gauge(_) => unreachable!(),
+            _ => unreachable!(),
         };
     until("messages go only to subscribers", || {
         let before = sent();

@@ -68,7 +68,7 @@ impl Node {
     /// primary.
     pub fn execute(&self, args: &[Vec<u8>]) {
         let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
-        let ctx = Ctx { now: UnixMs(1), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
+        let ctx = Ctx::new(UnixMs(1), Database::ZERO, &|_| true);
         self.engine.execute(lookup(args[0]).unwrap(), &args, &ctx, &mut ReplyBuf::default());
     }
 

@@ -176,7 +176,7 @@ fn digests_at(requests: &[Request], seq: u64) -> BTreeMap<String, Value> {
     let model = Engine::new(EngineConfig::default());
     for request in requests.iter().take_while(|_| model.log().end().seq.0 < seq) {
         let args: Vec<&[u8]> = request.iter().map(Vec::as_slice).collect();
-        let ctx = Ctx { now: UnixMs(1), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
+        let ctx = Ctx::new(UnixMs(1), Database::ZERO, &|_| true);
         let _ = model.execute(lookup(args[0]).unwrap(), &args, &ctx, &mut ReplyBuf::new(Protocol::Resp2));
     }
     assert_eq!(model.log().end().seq.0, seq);

@@ -174,7 +174,7 @@ mod tests {
             |key: &String| other.slots.iter().any(|slots| slots.contains(Slot::of_key(key.as_bytes())));
         let key = (0..).map(|number| format!("left{number}")).find(is_in_other_shard).unwrap();
         let engine = world.machines[&shard.primary.member].process.as_ref().unwrap().engine();
-        let context = Ctx { now: UnixMs(1), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
+        let context = Ctx::new(UnixMs(1), Database::ZERO, &|_| true);
         let set: [&[u8]; 3] = [b"SET", key.as_bytes(), b"1"];
         engine.execute(lookup(b"SET").unwrap(), &set, &context, &mut ReplyBuf::new(Protocol::Resp2));
         let expected = format!("member {} keeps keys of slot {}", shard.primary.member, Slot::of_key(key.as_bytes()));

@@ -415,7 +415,7 @@ impl Process {
     /// Reads a key directly from the engine, as a number. Returns 0 if it is missing.
     pub(crate) fn value_of(&self, key: &str) -> u64 {
         let Some(get) = lookup(b"GET") else { return 0 };
-        let context = Ctx { now: UnixMs(1), db: Database::ZERO, touches: false, permit: &|_| true, fetches: None };
+        let context = Ctx { touches: false, ..Ctx::new(UnixMs(1), Database::ZERO, &|_| true) };
         let mut reply = ReplyBuf::new(Protocol::Resp2);
         self.node.engine.execute(get, &[b"GET", key.as_bytes()], &context, &mut reply);
         String::from_utf8_lossy(reply.as_bytes()).lines().nth(1).and_then(|text| text.parse().ok()).unwrap_or(0)

@@ -250,13 +250,7 @@ impl Server {
             verdict.get() == Admission::Yes
         };
         let args: Vec<&[u8]> = request.args.iter().map(Vec::as_slice).collect();
-        let context = Ctx {
-            now: UnixMs(self.env.wall_ms()),
-            db: Database::from_byte(request.db),
-            touches: true,
-            permit: &permit,
-            fetches: None,
-        };
+        let context = Ctx::new(UnixMs(self.env.wall_ms()), Database::from_byte(request.db), &permit);
         let mut reply = ReplyBuf::new(Protocol::Resp2);
         let executed = match lookup(name) {
             Some(spec) => self.engine.execute(spec, &args, &context, &mut reply),

@@ -664,7 +664,7 @@ mod tests {
                 runs.send(()).unwrap();
                 ended.recv().is_ok()
             };
-            let ctx = Ctx { now: UnixMs(1), db: Database::ZERO, touches: true, permit: &permit, fetches: None };
+            let ctx = Ctx::new(UnixMs(1), Database::ZERO, &permit);
             executing.execute(lookup(b"SET").unwrap(), &[b"SET", b"a", b"1"], &ctx, &mut ReplyBuf::new(Protocol::Resp2))
         });
         running.recv_timeout(TIMEOUT).unwrap();

@@ -45,6 +45,7 @@ impl<E: Env> Driver<E> {
             touches: false,
             permit: &permit,
             fetches: None,
+            named: None,
         };
         match self.engine().flush_slots(slots, *db, &ctx) {
             ExecOutcome::Replied { after, .. } => {

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
-use ringmaster_engine::{BadRecord, Batch, Eviction, Import, SlotState};
+use ringmaster_engine::{BadRecord, Batch, Eviction, Import, SlotState, UnixMs};
 use ringmaster_replica::{Access, Admission, Input, Mono, Output, SlotShares, StreamId};
 use ringmaster_ring::{Holder, ImportProgress, Position, RingEpoch, Rule, Seq, ShardEpoch, ShardId, SlotRange};
 use ringmaster_runtime::env::Env;
@@ -263,6 +263,8 @@ impl<E: Env> Driver<E> {
         let is_read_only =
             || self.engine().slots().of(slots.first) != SlotState::Elsewhere && Rule::ImportStandsWhileTaking.holds();
         let permit = |_| self.serves_in(own_epoch) && !is_read_only();
+        // The source's receipts for the imported writes are older than this.
+        self.engine().set_now(UnixMs(self.env().wall_ms()));
         let own = match piece {
             Piece::Start => self.engine().begin_import(&import, &permit),
             Piece::Scan(chunk) => self.engine().import_chunk(&import, chunk, &permit)?,
@@ -414,7 +416,7 @@ mod tests {
     }
 
     fn write(engine: &Engine, key: &str) {
-        let ctx = Ctx { now: UnixMs(1), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
+        let ctx = Ctx::new(UnixMs(1), Database::ZERO, &|_| true);
         engine.execute(
             lookup(b"SET").unwrap(),
             &[b"SET", key.as_bytes(), b"1"],

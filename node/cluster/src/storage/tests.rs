@@ -134,7 +134,7 @@ impl Process {
     fn run(&self, words: &[&str]) -> String {
         let args = words.iter().map(|word| word.as_bytes());
         let mut reply = ReplyBuf::new(Protocol::Resp2);
-        let ctx = Ctx { now: UnixMs(1), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
+        let ctx = Ctx::new(UnixMs(1), Database::ZERO, &|_| true);
         self.host.engine.execute(lookup(words[0].as_bytes()).unwrap(), &args.collect::<Vec<_>>(), &ctx, &mut reply);
         String::from_utf8(reply.take()).unwrap()
     }

@@ -321,7 +321,7 @@ mod tests {
         let disk = MemoryDisk::new(0);
         let run = |line: &str| {
             let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
-            let ctx = Ctx { now: UnixMs(1), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
+            let ctx = Ctx::new(UnixMs(1), Database::ZERO, &|_| true);
             engine.execute(lookup(args[0]).unwrap(), &args, &ctx, &mut ReplyBuf::default());
         };
         let (reads, mover, facts) = Default::default();

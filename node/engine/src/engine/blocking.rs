@@ -24,6 +24,7 @@ use super::{Ctx, Engine, ExecOutcome, LaneLocks, Lanes, Txn, run};
 use crate::invariant::OrBug;
 use crate::keyspace::{BlockedRequest, DbKey, Key, Kind, lane_of};
 use crate::permit::{Access, Permit};
+use crate::receipts::RequestName;
 use crate::resp::{Protocol, ReplyBuf};
 use crate::slots::SlotState;
 use crate::table::{CommandSpec, Flags};
@@ -70,6 +71,7 @@ pub struct Waiter {
     state: Mutex<State>,
     /// Set when the request is queued.
     arrival: OnceLock<u64>,
+    name: OnceLock<Option<RequestName>>,
     /// Called once the waiter is served, while lanes are held: it must neither block nor call the engine.
     wake: Box<dyn Fn() + Send + Sync>,
     /// Called with the arguments before the waiter is served, under the same conditions as `wake`.
@@ -143,7 +145,8 @@ impl Waiter {
         let wake = Box::new(wake);
         let is_permitted = Box::new(is_permitted);
         let is_refused = AtomicBool::new(false);
-        Arc::new(Self { spec, args, db, protocol, state, arrival: OnceLock::new(), wake, is_permitted, is_refused })
+        let (arrival, name) = Default::default();
+        Arc::new(Self { spec, args, db, protocol, state, arrival, name, wake, is_permitted, is_refused })
     }
 
     /// Whether the request was no longer permitted when its data arrived. The waiter is woken in that case, too.
@@ -201,7 +204,7 @@ impl BlockedRequest for Waiter {
 
 impl fmt::Debug for Waiter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { spec, db, state, arrival: _, args: _, protocol: _, wake: _, is_permitted: _, is_refused: _ } = self;
+        let Self { spec, db, state, .. } = self;
         f.debug_struct("Waiter")
             .field("command", &spec.name)
             .field("db", db)
@@ -230,15 +233,21 @@ impl Engine {
         if !txn.request_access_for(spec) {
             return BlockingOutcome::Done(ExecOutcome::NotPermitted);
         }
+        if let Some(outcome) = self.recall(&txn, reply) {
+            return BlockingOutcome::Done(outcome);
+        }
         if !self.try_run(spec, args, &mut txn, reply) {
             return BlockingOutcome::Done(self.defer(&mut txn));
         }
-        let Some(wait) = txn.wait.take() else { return BlockingOutcome::Done(self.finish(&mut txn)) };
+        let Some(wait) = txn.wait.take() else {
+            return BlockingOutcome::Done(self.finish_request(&mut txn, reply, start));
+        };
         reply.truncate(start);
         let waiter = match &wait.retry_args {
             Some(retry_args) => new_waiter(&retry_args.iter().map(Vec::as_slice).collect::<Vec<_>>()),
             None => new_waiter(args),
         };
+        waiter.name.get_or_init(|| txn.begin_named_wait());
         *waiter.state() = State::Waiting(wait.kind);
         // The lanes of all its keys are held, so the waiter gets a higher number than any waiter in their queues.
         waiter.arrival.get_or_init(|| self.waiter_arrivals.fetch_add(1, Ordering::Relaxed));
@@ -306,7 +315,7 @@ impl Engine {
             *at > now
         });
         if !keys.is_empty() {
-            self.lock_and_serve(keys, &Ctx { now, db: Database::ZERO, touches: true, permit, fetches: None });
+            self.lock_and_serve(keys, &Ctx::new(now, Database::ZERO, permit));
         }
     }
 
@@ -384,7 +393,9 @@ impl Engine {
         }
         let args = waiter.args();
         let mut reply = ReplyBuf::new(waiter.protocol);
-        if waiter.is_refused() || !(waiter.is_permitted)(&args) {
+        let name = waiter.name.get().and_then(Option::as_ref);
+        let is_superseded = || name.is_some_and(|name| self.receipts.is_superseded(name));
+        if waiter.is_refused() || !(waiter.is_permitted)(&args) || is_superseded() {
             waiter.is_refused.store(true, Ordering::Release);
             drop(state);
             (waiter.wake)();
@@ -409,6 +420,9 @@ impl Engine {
             txn.truncate_ready_keys(&ready_counts);
             txn.commit();
             return;
+        }
+        if let Some(name) = name {
+            txn.add_receipt(name, &reply, 0);
         }
         let (after, wrote) = txn.commit();
         if waiter.reads_group() {

@@ -201,8 +201,7 @@ impl Engine {
         // The ring no longer records the bucket's placement, so try both.
         let firsts = [BucketPlacement::Spread, BucketPlacement::OneShard].map(|it| Database::of_bucket(bucket, it));
         let Some(db) = firsts.into_iter().flat_map(Database::siblings).find(|db| self.dbsize(*db) > 0) else { return };
-        if let Ok(mut txn) =
-            self.begin_unless_busy(Lanes::all(), &Ctx { now, db, touches: false, permit, fetches: None })
+        if let Ok(mut txn) = self.begin_unless_busy(Lanes::all(), &Ctx { touches: false, ..Ctx::new(now, db, permit) })
             && txn.request_access(Access::Write)
         {
             txn.set_command_name("flushdb");

@@ -44,7 +44,7 @@ impl Engine {
         if !permit(Access::Write) {
             return 0;
         }
-        let ctx = Ctx { now, db: Database::ZERO, touches: false, permit, fetches: None };
+        let ctx = Ctx { touches: false, ..Ctx::new(now, Database::ZERO, permit) };
         let evicted = evict(&mut Txn::with(self, None, Vec::new(), &ctx));
         if evicted > 0 {
             self.log.notify();

@@ -81,7 +81,7 @@ impl Engine {
         steps.iter().try_for_each(|step| self.check_step(step))?;
         self.set_now(now);
         let lanes = (0..if steps.is_empty() { 1 } else { LANE_COUNT }).filter_map(|number| self.lanes.lock(number));
-        let mut txn = Txn::new(self, lanes, &Ctx { now, db: Database::ZERO, touches: false, permit, fetches: None });
+        let mut txn = Txn::new(self, lanes, &Ctx { touches: false, ..Ctx::new(now, Database::ZERO, permit) });
         if !txn.request_access(Access::Write) {
             return Ok(None);
         }

@@ -22,7 +22,7 @@ use crate::keyspace::{LANE_COUNT, lane_of, prefetch_bytes};
 use crate::libraries::Libraries;
 use crate::log::Batch;
 use crate::permit::{Permit, WritePermit};
-use crate::record::{self, BadRecord, Effect, Import, RecordWriter};
+use crate::record::{self, BadRecord, Effect, Import, ReceiptChange, RecordWriter};
 use crate::slots::{LaneSlots, SlotStates, lanes_of, overlap, ranges_of};
 
 /// How much of a chunk is prefetched: as much as fits into the CPU cache next to the entries built from it.
@@ -265,6 +265,7 @@ impl Engine {
     /// finds the progress either here or in the log.
     pub(super) fn store_import(&self, import: &Import) {
         self.slots.require_ring(import.ring);
+        self.receipts.record_import(import.slots, self.now());
         let mut imports = self.imports.lock();
         imports.retain(|other| overlap(&other.slots, &import.slots).is_none());
         imports.push(*import);
@@ -306,8 +307,8 @@ fn mark_and_unlock(mut lanes: Vec<LaneGuard<'_>>, mark: impl Fn(&mut LaneGuard<'
 }
 
 /// The lanes that an import's effects touch, in ascending order. There is at least one, so that [`Engine::barrier`]
-/// waits for the import. Fails if an effect concerns anything but the import's slots, scripts, functions and
-/// new dictionaries.
+/// waits for the import. Fails if an effect concerns anything but the import's slots, scripts, functions, fences
+/// and new dictionaries.
 fn lanes_of_import(import: &Import, contents: &[&[u8]]) -> Result<Vec<usize>, BadRecord> {
     let mut numbers = Vec::new();
     for effect in contents.iter().flat_map(|content| record::effects(content)) {
@@ -329,6 +330,7 @@ fn lanes_of_import(import: &Import, contents: &[&[u8]]) -> Result<Vec<usize>, Ba
             }
             Effect::Script { .. } | Effect::BucketScripts { .. } | Effect::Libraries { .. } => numbers.push(0),
             Effect::Dictionary(_, DictionaryChange::Add { .. }) => numbers.extend(0..LANE_COUNT),
+            Effect::Receipts(ReceiptChange::Fence { .. }) => {}
             _ => return Err(BadRecord::Diverged),
         }
     }

@@ -102,6 +102,7 @@ impl Engine {
         self.sources.lock().clear();
         self.slots.reset_required_ring();
         self.libraries.clear();
+        self.receipts.clear();
         self.compression.replace(Dictionaries::default(), &mut lanes);
         self.hit_curves.reset_all();
         let now = self.now();

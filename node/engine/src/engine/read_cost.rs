@@ -24,7 +24,7 @@ const STRING_DIVISOR: usize = 32;
 impl Engine {
     /// Whether these reads together could hold up replication.
     pub fn are_slow_reads(&self, db: Database, reads: &[TxnCommand<'_>], now: UnixMs) -> bool {
-        let ctx = Ctx { now, db, touches: false, permit: &|_| true, fetches: None };
+        let ctx = Ctx { touches: false, ..Ctx::new(now, db, &|_| true) };
         let cost = |&TxnCommand { spec, args }: &TxnCommand<'_>| {
             let lanes = self.lanes_of(db, spec, args).ok().filter(|_| has_cost(spec))?;
             Some(self.begin_unless_busy(lanes, &ctx).ok()?.read_cost(spec, args))

@@ -149,7 +149,7 @@ impl Engine {
         // Requests that cannot be served now are found again by the next cycle.
         due.retain(|(db, key)| self.slots.of(db.slot_of(key)) == SlotState::Served);
         if !due.is_empty() && permit(Access::Write) {
-            self.lock_and_serve(due, &Ctx { now, db: Database::ZERO, touches: true, permit, fetches: None });
+            self.lock_and_serve(due, &Ctx::new(now, Database::ZERO, permit));
         }
     }
 }

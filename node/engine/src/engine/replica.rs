@@ -202,6 +202,7 @@ impl Engine {
                     self.sources.set(SourcePosition::decode(position).ok_or(BadRecord::Short)?)
                 }
                 Effect::KnownRing(ring) => self.slots.require_ring(ring),
+                Effect::Receipts(change) => self.apply_to_receipts(change),
                 Effect::Script { body, is_pinned } => {
                     self.script_caches.apply(None, CacheChange::Insert { body, is_pinned })
                 }
@@ -333,7 +334,7 @@ pub(super) fn lanes_of(content: &[u8]) -> Result<Lanes, BadRecord> {
                 numbers.extend(slots::lanes_of(&slots));
                 continue;
             }
-            Effect::Import(_) | Effect::KnownRing(_) => continue,
+            Effect::Import(_) | Effect::KnownRing(_) | Effect::Receipts(_) => continue,
             // A keyspace scan of this member starts in lane 0, and copies all script bodies while it holds that lane.
             Effect::Script { .. } | Effect::FlushScripts | Effect::BucketScripts { .. } | Effect::Libraries { .. } => 0,
             Effect::Source { .. } => 0,

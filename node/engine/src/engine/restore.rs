@@ -118,6 +118,7 @@ impl PieceBuilder {
             // A restored bucket is a new bucket, with its own script cache.
             Effect::BucketScripts { .. } => {}
             Effect::Import(_) | Effect::KnownRing(_) | Effect::Source { .. } | Effect::Usage { .. } => {}
+            Effect::Receipts(_) => {}
         }
         Ok(())
     }
@@ -218,6 +219,7 @@ impl Engine {
                 }
                 Effect::Import(_)
                 | Effect::KnownRing(_)
+                | Effect::Receipts(_)
                 | Effect::EmptySlots { .. }
                 | Effect::Dictionary(_, DictionaryChange::Drop(_)) => {
                     return Err(BadRecord::Diverged.into());

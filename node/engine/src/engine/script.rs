@@ -216,6 +216,11 @@ impl ScriptTxn<'_, '_> {
         self.txn.roll_back();
     }
 
+    /// Records that the script has changed nothing and will run again, so that its reply does not count.
+    pub fn abandon(&mut self) {
+        self.txn.named = None;
+    }
+
     /// How much memory the script's writes have taken since the savepoint: for data, the record, and the undo log.
     #[must_use]
     pub fn added_bytes(&self) -> usize {
@@ -363,13 +368,18 @@ impl Engine {
     ) -> ExecOutcome {
         let _running = RunningGuard::begin(&self.lanes.suspensions);
         let start = reply.len();
-        let mut locking = self.locking_of(call, ctx.db);
+        // An earlier attempt of the request may still be running, in any lanes.
+        let is_in_doubt = ctx.named.is_some_and(|named| named.name.in_doubt_since.is_some());
+        let mut locking = if is_in_doubt { Locking::All } else { self.locking_of(call, ctx.db) };
         loop {
             let lanes = locking.first_lanes(ctx.db, call.keys);
             let Ok(mut txn) = self.begin_unless_busy(lanes, ctx) else { return ExecOutcome::NotPermitted };
             let awaits_slots = locking == Locking::OnDemand && self.slots.has_parked();
             if awaits_slots || txn.holds_lanes() && !txn.request_access(call.access) {
                 return ExecOutcome::NotPermitted;
+            }
+            if let Some(outcome) = self.recall(&txn, reply) {
+                return outcome;
             }
             let writes = call.access == Access::Write;
             let loaded =
@@ -379,7 +389,7 @@ impl Engine {
                 Err(CommandError::NotPermitted) => return ExecOutcome::NotPermitted,
                 Err(error) => {
                     reply.error(&error.to_string());
-                    return self.finish(&mut txn);
+                    return self.finish_request(&mut txn, reply, start);
                 }
             };
             let memory_check = match txn.write_permit().filter(|_| writes) {
@@ -394,7 +404,7 @@ impl Engine {
                     Some(body) if !txn.holds_lanes() && call.access == Access::Write => {
                         self.change_scripts(ctx, |txn| self.cache_eval_script(txn, call.bucket, body))
                     }
-                    _ => self.finish(&mut txn),
+                    _ => self.finish_request(&mut txn, reply, start),
                 };
             }
             txn.restore_stubs(stubs);

@@ -101,6 +101,12 @@ pub struct Watch {
 }
 
 impl Watch {
+    /// Stands for watches in `slot` whose changes can no longer be detected, so it counts as changed.
+    #[must_use]
+    pub fn lost(slot: Slot) -> Self {
+        Self { changed: Arc::new(AtomicBool::new(true)), expires_at: None, slot }
+    }
+
     /// Expiry also counts as a change, whether or not the key has been deleted yet.
     #[must_use]
     pub fn has_changed(&self, now: UnixMs) -> bool {

@@ -10,7 +10,7 @@ use super::lookups::LookupCounter;
 use super::observe::Unreported;
 use super::savepoint::Savepoint;
 use super::work::Growth;
-use super::{Cause, Ctx, Engine, Fetches, KeyChange, KeyLocation, LaneBusy, LaneGuard, WaitSpec};
+use super::{Cause, Ctx, Engine, Fetches, KeyChange, KeyLocation, LaneBusy, LaneGuard, Named, WaitSpec};
 use crate::commands::CommandError;
 use crate::keyspace::{
     Entry, Eviction, Key, KeyEvent, Lane, Rng, STRING_BYTES_MAX, Usage, is_bucket, lane_of, lanes_of,
@@ -37,6 +37,7 @@ pub(crate) struct Txn<'e> {
     /// Set once the gate has allowed writes to the held lanes.
     write_permit: Option<WritePermit>,
     pub(super) fetches: Option<&'e Fetches>,
+    pub(super) named: Option<&'e Named>,
     /// The slot of all keys that are accessed, if it is known beforehand.
     pub(super) slot: Option<Slot>,
     /// The locked lanes in ascending order of their numbers. There is nearly always one, which needs no allocation.
@@ -104,7 +105,7 @@ impl<'e> Txn<'e> {
         others: Vec<LaneGuard<'e>>,
         ctx: &Ctx<'e>,
     ) -> Self {
-        let Ctx { now, db, touches, permit, fetches } = *ctx;
+        let Ctx { now, db, touches, permit, fetches, named } = *ctx;
         Self {
             engine,
             now,
@@ -114,6 +115,7 @@ impl<'e> Txn<'e> {
             permit,
             write_permit: None,
             fetches,
+            named,
             slot: None,
             first,
             others,
@@ -524,7 +526,7 @@ impl<'e> Txn<'e> {
 
     /// The context for another execution with the same time, database and permit.
     pub(super) fn ctx(&self) -> Ctx<'e> {
-        Ctx { now: self.now, db: self.db, touches: self.touches, permit: self.permit, fetches: self.fetches }
+        Ctx { touches: self.touches, fetches: self.fetches, ..Ctx::new(self.now, self.db, self.permit) }
     }
 
     /// Changes a key and adds the change to the record, without notifying observers. A string may be compressed.

@@ -82,6 +82,7 @@ impl Filter<'_> {
                 }
             }
             (Effect::Swap(_), Some(_)) => return Err(BadRecord::Diverged),
+            (Effect::Receipts(_), None) if self.scope == ScanScope::Backup => {}
             // Other effects pass regardless of the cursor: the receiver must drop whatever they remove, if it has any
             // of it.
             (other, Some(slots)) => restrict_to_slots(&slots, other).into_iter().for_each(pass),
@@ -176,5 +177,7 @@ fn restrict_to_slots<'a>(slots: &SlotRange, effect: Effect<'a>) -> Option<Effect
         // shard's own imports are irrelevant to the receiver.
         Effect::FlushScripts | Effect::Import(_) | Effect::KnownRing(_) | Effect::Usage { .. } => None,
         Effect::Source { .. } => None,
+        // The receiver could not tell the receipts of an abandoned import from true ones.
+        Effect::Receipts(change) => change.fence().map(Effect::Receipts),
     }
 }

@@ -159,6 +159,7 @@ impl RecordWriter {
                 self.bytes.extend_from_slice(&tag);
                 write_range(&slots, &mut self.bytes);
             }
+            Effect::Receipts(change) => change.write(&mut self.bytes),
             Effect::Keyed { db, key, change } => self.push_change(db, key, &change),
             Effect::Transfer(Transfer { from: (from_db, from), to: (db, key), is_copy }) => {
                 self.push_head(if is_copy { op::COPY } else { op::RENAME }, db, key);

@@ -50,12 +50,7 @@ pub fn execute_raw(engine: &Engine, args: &[Vec<u8>], now: UnixMs, protocol: Pro
     let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
     let spec = lookup(args[0]).unwrap_or_else(|| panic!("no command {}", args[0].escape_ascii()));
     let mut reply = ReplyBuf::new(protocol);
-    let executed = engine.execute(
-        spec,
-        &args,
-        &Ctx { now, db: Database::ZERO, touches: true, permit: &|_| true, fetches: None },
-        &mut reply,
-    );
+    let executed = engine.execute(spec, &args, &Ctx::new(now, Database::ZERO, &|_| true), &mut reply);
     (executed, reply.take())
 }
 
@@ -76,12 +71,7 @@ pub fn run_in_database(engine: &Engine, db: Database, line: &str, now: UnixMs) -
     let owned = words(line);
     let args: Vec<&[u8]> = owned.iter().map(Vec::as_slice).collect();
     let mut reply = ReplyBuf::new(Protocol::Resp2);
-    engine.execute(
-        lookup(args[0]).unwrap(),
-        &args,
-        &Ctx { now, db, touches: true, permit: &always, fetches: None },
-        &mut reply,
-    );
+    engine.execute(lookup(args[0]).unwrap(), &args, &Ctx::new(now, db, &always), &mut reply);
     show(reply.as_bytes())
 }
 
@@ -89,7 +79,7 @@ pub const ALL_SLOTS: [SlotRange; 1] = [SlotRange { first: Slot::FIRST, last: Slo
 
 /// Returns whether the flush was permitted.
 pub fn flush_tag(engine: &Engine, db: u8, slots: &[SlotRange], tag: &str) -> bool {
-    let ctx = Ctx { now: NOW, db: Database::from_byte(db), touches: false, permit: &always, fetches: None };
+    let ctx = Ctx { touches: false, ..Ctx::new(NOW, Database::from_byte(db), &always) };
     engine.flush_tag(slots, tag_of(tag.as_bytes()), &ctx) != ExecOutcome::NotPermitted
 }
 

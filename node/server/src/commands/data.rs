@@ -27,7 +27,7 @@ pub(crate) fn execute_data(
     let cluster_mode = thread.config.cluster_mode;
     let Some(access) = access_of(spec, session, cluster_mode) else {
         // The command touches no data: any member may answer.
-        let ctx = Ctx { now: moment.wall, db: session.db, touches: true, permit: &|_| true, fetches: None };
+        let ctx = Ctx::new(moment.wall, session.db, &|_| true);
         let _nothing_to_wait_for = shared.engine.execute(spec, args, &ctx, reply);
         return RequestOutcome::Replied;
     };

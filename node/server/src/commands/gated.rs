@@ -95,8 +95,7 @@ pub(crate) fn run_gated_with_session(
     };
     let mark = reply.len();
     let fetches = thread.shared.engine.tier.is_attached().then(|| session.fetches());
-    let ctx =
-        Ctx { now: moment.wall, db: session.db, touches: session.touches, permit: &permit, fetches: fetches.as_ref() };
+    let ctx = Ctx { touches: session.touches, fetches: fetches.as_ref(), ..Ctx::new(moment.wall, session.db, &permit) };
     match execute(&ctx, session, reply) {
         // The engine rejected the command as malformed, before it accessed any data.
         GatedOutcome::Replied { .. } if verdict.get().is_none() => RequestOutcome::Replied,

@@ -46,8 +46,7 @@ pub(super) fn read(
     let may_read = || admission(thread, slot, Access::AnyCopyRead, moment.now) == Admission::Yes;
     let permit = |needed| needed == ringmaster_engine::Access::Read && may_read();
     let fetches = shared.engine.tier.is_attached().then(|| session.fetches());
-    let ctx =
-        Ctx { now: moment.wall, db: session.db, touches: session.touches, permit: &permit, fetches: fetches.as_ref() };
+    let ctx = Ctx { touches: session.touches, fetches: fetches.as_ref(), ..Ctx::new(moment.wall, session.db, &permit) };
     let located = located.filter(|located| located.db() == session.db);
     let ExecOutcome::Replied { after, .. } = shared.engine.read_at_any_copy(slot, located, spec, args, &ctx, reply)
     else {

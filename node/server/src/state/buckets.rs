@@ -160,7 +160,7 @@ pub fn maintain_buckets(
     };
     for id in orphans() {
         let permit: Permit<'_> = &|access| permit(access) && orphans().contains(&id);
-        let ctx = Ctx { now, db: Database::ZERO, touches: false, permit, fetches: None };
+        let ctx = Ctx { touches: false, ..Ctx::new(now, Database::ZERO, permit) };
         engine.change_script_cache(Some(id), CacheChange::Flush, &ctx);
     }
 }

@@ -87,7 +87,7 @@ mod tests {
     #[test]
     fn a_search_that_times_out_finds_the_largest_key_and_reports_how_many_it_skipped() {
         let engine = Engine::new(EngineConfig::default());
-        let ctx = Ctx { now: UnixMs(1), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
+        let ctx = Ctx::new(UnixMs(1), Database::ZERO, &|_| true);
         let small = (0..12_000).map(|number| (format!("{{{}}}{number}", number % 12), 1));
         for (key, bytes) in small.chain([("large".to_owned(), 1 << 20)]) {
             let args: [&[u8]; 3] = [b"set", key.as_bytes(), &vec![0; bytes]];

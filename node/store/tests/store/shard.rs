@@ -30,7 +30,7 @@ pub fn engine() -> Engine {
 pub fn run(engine: &Engine, line: &str) -> String {
     let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
     let mut reply = ReplyBuf::new(Protocol::Resp2);
-    let ctx = Ctx { now: UnixMs(WALL_MS), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
+    let ctx = Ctx::new(UnixMs(WALL_MS), Database::ZERO, &|_| true);
     engine.execute(lookup(args[0]).unwrap(), &args, &ctx, &mut reply);
     String::from_utf8(reply.take()).unwrap()
 }

@@ -215,7 +215,7 @@ impl Engine {
         permit: Permit<'_>,
         decide: impl FnOnce(&Dictionaries) -> Vec<(Owner, DictionaryChange<'a>)>,
     ) -> bool {
-        let ctx = Ctx { now, db: Database::ZERO, touches: false, permit, fetches: None };
+        let ctx = Ctx { touches: false, ..Ctx::new(now, Database::ZERO, permit) };
         let Ok(mut txn) = self.begin_unless_busy(Lanes::all(), &ctx) else { return false };
         if !txn.request_access(Access::Write) {
             return false;

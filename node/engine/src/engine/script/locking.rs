@@ -193,7 +193,7 @@ mod tests {
     #[test]
     fn a_script_and_a_command_that_wait_for_each_other_do_not_deadlock() {
         let engine = Engine::new(EngineConfig { cluster_mode: false, ..EngineConfig::default() });
-        let ctx = || Ctx { now: UnixMs(1), db: Database::ZERO, touches: true, permit: &|_| true, fetches: None };
+        let ctx = || Ctx::new(UnixMs(1), Database::ZERO, &|_| true);
         let incr = lookup(b"incr").unwrap();
         let del = lookup(b"del").unwrap();
         let [low, high] = [b"a", b"b"].map(|key| lane_of(Slot::of_key(key)));

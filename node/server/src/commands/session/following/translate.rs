@@ -161,7 +161,7 @@ fn append_script(
         }
         ("eval" | "eval_ro", [_, body, ..]) if engine.script_caches.body(None, &script_id(body)).is_none() => {
             let permit = |_| permits(&call.thread.shared.gate, Access::Write, call.now);
-            let ctx = Ctx { now: call.wall, db: call.session.db, touches: true, permit: &permit, fetches: None };
+            let ctx = Ctx::new(call.wall, call.session.db, &permit);
             let change = CacheChange::Insert { body, is_pinned: false };
             if matches!(engine.change_script_cache(None, change, &ctx), ExecOutcome::NotPermitted) {
                 engine.cache_script_locally(None, body);
