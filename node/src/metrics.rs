@@ -12,7 +12,8 @@ use prometheus_client::collector::Collector;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
-use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::counter::{ConstCounter, Counter};
+use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 use ringmaster_cluster::CheckCounters;
@@ -36,6 +37,13 @@ fn registry_of(prefix: &'static str, samples: Vec<Sample>) -> Registry {
         match value {
             SampleValue::Counter(value) => registry.register(name, help, ConstCounter::new(value)),
             SampleValue::Gauge(value) => registry.register(name, help, ConstGauge::new(value)),
+            SampleValue::ByReason(counts) => {
+                let family = Family::<[(&str, &str); 1], Counter>::default();
+                for (reason, count) in counts {
+                    family.get_or_create(&[("reason", reason)]).inc_by(count);
+                }
+                registry.register(name, help, family);
+            }
         }
     }
     registry

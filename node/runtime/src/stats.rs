@@ -1,5 +1,7 @@
 //! The statistics that the server and the cluster report for status and metrics.
 
+use std::sync::atomic::{AtomicU64, Ordering};
+
 use ringmaster_ring::{LongestWrite, RequestRates, Work};
 
 /// One metric value of one member.
@@ -11,11 +13,18 @@ pub struct Sample {
     pub value: SampleValue,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub enum SampleValue {
     /// Never decreases during the life of the process.
     Counter(u64),
     Gauge(f64),
+    /// A counter for each value of the label `reason`.
+    ByReason(Vec<(&'static str, u64)>),
+}
+
+pub fn by_reason(name: &'static str, help: &'static str, reasons: &[&'static str], counts: &[AtomicU64]) -> Sample {
+    let counts = counts.iter().map(|count| count.load(Ordering::Relaxed));
+    Sample { name, help, value: SampleValue::ByReason(reasons.iter().copied().zip(counts).collect()) }
 }
 
 pub fn gauge(name: &'static str, help: &'static str, value: f64) -> Sample {

@@ -6,6 +6,7 @@ pub(crate) mod counting;
 pub(crate) mod data;
 pub(crate) mod dispatch;
 mod diversion;
+pub(crate) mod doubt;
 mod gated;
 pub(crate) mod logging;
 pub(crate) mod moment;

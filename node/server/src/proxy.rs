@@ -5,6 +5,7 @@ pub(crate) mod connection_state;
 pub(crate) mod info;
 pub(crate) mod introduction;
 pub(crate) mod merge;
+pub(crate) mod naming;
 pub(crate) mod pinned;
 pub(crate) mod pool;
 pub(crate) mod proxied;

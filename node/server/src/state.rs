@@ -24,6 +24,7 @@ pub(crate) mod outbox;
 pub(crate) mod pause;
 pub(crate) mod process;
 pub(crate) mod pubsub;
+pub(crate) mod refusals;
 pub(crate) mod registry;
 pub(crate) mod retirement;
 pub(crate) mod ring_config;
@@ -41,7 +42,7 @@ pub(crate) mod watchdog;
 
 use std::fmt;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -134,7 +135,7 @@ pub struct Shared {
     control: OnceLock<Box<dyn ControlPlane>>,
     pub(crate) retirement: Retirement,
     /// How many sessions that sidecars have offered were not resumed.
-    pub(crate) refused_sessions: AtomicU64,
+    pub(crate) refusals: refusals::Refusals,
     pub(crate) handovers: Handovers,
     pub(crate) following: following::Following,
 }
@@ -180,7 +181,7 @@ impl Shared {
             clock: Clock::start(),
             control: OnceLock::new(),
             retirement: Retirement::default(),
-            refused_sessions: AtomicU64::new(0),
+            refusals: refusals::Refusals::default(),
             handovers: Handovers::default(),
             following: following::Following::new(source_secret_dir),
         });

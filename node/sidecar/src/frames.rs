@@ -69,11 +69,12 @@ impl fmt::Display for Greeting {
 pub enum Kind {
     /// From the member, first: eight bytes that identify its process.
     Welcome = 1,
-    /// From the sidecar, first: a [`Begin`].
+    /// From the sidecar, before any frame but `Identity`: a [`Begin`].
     Begin = 2,
     /// Bytes from or for the application.
     Data = 3,
-    /// From the member: in eight bytes, how much of the link's input is answered by the `Data` so far.
+    /// From the member: in eight bytes, how much of the link's input is answered by the `Data` so far. After
+    /// `Receipts`, the sidecar repeats the last one ahead of further input.
     Ack = 4,
     /// From the member: the ticket that belongs to the next `Ack`, and to later ones.
     Ticket = 5,
@@ -102,11 +103,15 @@ pub enum Kind {
     /// From the member, with each `Members` that is not empty: those of its processes that are retired, and send a
     /// frame on every link at least twice a second.
     Retired = 18,
+    /// From the sidecar, first: an [`Identity`].
+    Identity = 19,
+    /// From the member: in eight bytes, the offset in the link's input from which on writes leave receipts.
+    Receipts = 20,
 }
 
 impl Kind {
     /// Sorted by number.
-    const ALL: [Self; 18] = [
+    const ALL: [Self; 20] = [
         Self::Welcome,
         Self::Begin,
         Self::Data,
@@ -125,6 +130,8 @@ impl Kind {
         Self::Members,
         Self::Listens,
         Self::Retired,
+        Self::Identity,
+        Self::Receipts,
     ];
 
     /// Whether only the bytes matter, and not how they are split into frames.
@@ -172,7 +179,40 @@ impl<'a> Begin<'a> {
     }
 }
 
-/// Reads the payload of [`Kind::Welcome`] or [`Kind::Ack`].
+/// The payload of [`Kind::Identity`], which names the requests of a link (ADR 0053): the fields in this order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Identity {
+    pub session: [u8; 16],
+    /// How many links have been lost with unanswered input of this session.
+    pub attempt: u32,
+    /// Where in the session's input that of this link begins.
+    pub offset: u64,
+    /// The input in doubt was first sent at most this long ago.
+    pub age_ms: u64,
+    /// Each member that got the input in doubt had sent [`Kind::Receipts`] for it.
+    pub has_receipts: bool,
+}
+
+impl Identity {
+    #[must_use]
+    pub fn parse(payload: &[u8]) -> Option<Self> {
+        let (&session, rest) = payload.split_first_chunk()?;
+        let (&attempt, rest) = rest.split_first_chunk()?;
+        let (&offset, rest) = rest.split_first_chunk()?;
+        let (&age_ms, [has_receipts, ..]) = rest.split_first_chunk()? else { return None };
+        let [offset, age_ms] = [offset, age_ms].map(u64::from_be_bytes);
+        Some(Self { session, attempt: u32::from_be_bytes(attempt), offset, age_ms, has_receipts: *has_receipts != 0 })
+    }
+
+    #[must_use]
+    pub fn payload(self) -> Vec<u8> {
+        let Self { session, attempt, offset, age_ms, has_receipts } = self;
+        [&session[..], &attempt.to_be_bytes(), &offset.to_be_bytes(), &age_ms.to_be_bytes(), &[has_receipts.into()]]
+            .concat()
+    }
+}
+
+/// Reads the payload of [`Kind::Welcome`], [`Kind::Ack`] or [`Kind::Receipts`].
 ///
 /// # Errors
 /// The payload is too short.
@@ -293,7 +333,7 @@ mod tests {
     proptest! {
         #[test]
         fn frames_arrive_whole_however_the_bytes_are_split(
-            sent in prop::collection::vec((0..20_u8, prop::collection::vec(any::<u8>(), 0..12)), 0..12),
+            sent in prop::collection::vec((0..22_u8, prop::collection::vec(any::<u8>(), 0..12)), 0..12),
             step in 1..20_usize,
         ) {
             let mut wire = Vec::new();
@@ -328,11 +368,14 @@ mod tests {
         Kind::Begin.encode(&begin.payload(), &mut wire);
         assert_eq!(wire, b"\x02\x00\x00\x06\x00\x00\x01\x02\x01t");
         assert_eq!(Begin::parse(&wire[HEADER_BYTES..]), Some(begin));
+        let identity = Identity { session: *b"0123456789abcdef", attempt: 1, offset: 2, age_ms: 3, has_receipts: true };
+        assert_eq!(identity.payload(), b"0123456789abcdef\0\0\0\x01\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x03\x01");
+        assert_eq!(Identity::parse(&identity.payload()), Some(identity));
         let names: Vec<String> = Kind::ALL.iter().map(|kind| format!("{}{kind:?}", *kind as u8)).collect();
         assert_eq!(
             names.join(" "),
             "1Welcome 2Begin 3Data 4Ack 5Ticket 6End 7Ping 8Pong 9Move 10Ready 11Handover 12Stop 13Return 14Carry \
-             15Release 16Members 17Listens 18Retired"
+             15Release 16Members 17Listens 18Retired 19Identity 20Receipts"
         );
     }
 

@@ -62,7 +62,8 @@ fn open_link(member: &Member, begin: Begin<'_>, kind: Kind, payload: &[u8]) -> C
     let mut client = Client::connect(member.port());
     let greeting = Greeting { purpose: Purpose::Serve, address: "127.0.0.1:6379".parse().unwrap() };
     client.send_bytes(greeting.to_string().as_bytes()).stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-    client.stream.read_exact(&mut [0; 12]).unwrap();
+    // `Welcome` and `Receipts`.
+    client.stream.read_exact(&mut [0; 24]).unwrap();
     let mut frames = Vec::new();
     Kind::Begin.encode(&begin.payload(), &mut frames);
     kind.encode(payload, &mut frames);

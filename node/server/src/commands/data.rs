@@ -65,19 +65,20 @@ pub(crate) fn execute_data(
     // A blocked request is served by the write that adds its data. So requests block only on the primary, and a replica
     // replies at once with the data that it has.
     let may_wait = || shared.gate.may_execute(Access::Write, moment.now) != Admission::Elsewhere;
-    if spec.may_block(args) && session.request.may_wait && (access == Access::Write || may_wait()) {
-        return blocked::execute(thread, session, spec, args, (access, routing_slot), moment, reply);
-    }
     let mark = reply.len();
     let engine = &shared.engine;
-    let outcome = run_gated(thread, session, access, routing_slot, moment, reply, |ctx, reply| {
-        engine.execute_at(slot, located, spec, args, ctx, reply).into()
-    });
+    let may_block = spec.may_block(args);
+    let outcome = if may_block && session.request.may_wait && (access == Access::Write || may_wait()) {
+        blocked::execute(thread, session, spec, args, (access, routing_slot), moment, reply)
+    } else {
+        run_gated(thread, session, access, routing_slot, moment, reply, |ctx, reply| {
+            engine.execute_at(slot, located, spec, args, ctx, reply).into()
+        })
+    };
     if flush::is_flush(spec, args) && reply.as_bytes().get(mark) == Some(&b'+') {
         session.request.flushed = Some(Flush { is_alone: true, ..Flush::of(spec, session.db) });
     }
-    let timed_out = !session.request.may_wait && spec.flags.has(Flags::BLOCKING);
-    if timed_out && reply.as_bytes().get(mark..) == Some(b"$-1\r\n") {
+    if may_block && spec.flags.has(Flags::BLOCKING) && reply.as_bytes().get(mark..) == Some(b"$-1\r\n") {
         // A request that timed out always gets the null array, even if its command replies with a null string when it
         // does not block.
         reply.truncate(mark);

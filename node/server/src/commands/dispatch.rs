@@ -21,7 +21,7 @@ use super::session::following::{self, SourceRequest};
 use super::session::{
     Call, NEEDS_AUTH, RequestOutcome, Session, is_immediate, is_internal, queue_command, unknown_command,
 };
-use super::{audit, own_copy, pausing, rate_limit, sentinel};
+use super::{audit, doubt, own_copy, pausing, rate_limit, sentinel};
 use crate::proxy::sidecar::greeting_in;
 use crate::proxy::upstream::DONE;
 use crate::routing::scope::is_subscription_command;
@@ -291,10 +291,13 @@ impl<'a> Request<'a> {
     }
 }
 
-/// Answers a request that is not in the command table: a sidecar's greeting, a member's note about its next client, a
+/// Answers a request that is not in the command table: a sidecar's greeting, a member's note about its next request, a
 /// Sentinel command, or an unknown one.
 #[cold]
 fn answer_unknown(thread: &Thread, session: &mut Session, args: &[&[u8]], reply: &mut ReplyBuf) -> RequestOutcome {
+    if let Some(outcome) = doubt::take_marker(thread, session, args) {
+        return outcome;
+    }
     if audit::take_next_client(session, args) {
         return RequestOutcome::Replied;
     }

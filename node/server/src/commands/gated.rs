@@ -6,11 +6,12 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use ringmaster_engine::{CommandSpec, Ctx, ExecOutcome, Flags, Keys, ReplyBuf};
+use ringmaster_engine::{CommandSpec, Ctx, ExecOutcome, Flags, Keys, Named, ReplyBuf};
 use ringmaster_replica::{Access, Admission, Mono, TicketKind};
 use ringmaster_ring::{Seq, Slot};
 
 use super::diversion::Diversion;
+use super::doubt;
 use super::moment::Moment;
 use super::session::{RequestOutcome, RerunKind, Session};
 use crate::routing::{admission, admission_without_disk};
@@ -95,8 +96,22 @@ pub(crate) fn run_gated_with_session(
     };
     let mark = reply.len();
     let fetches = thread.shared.engine.tier.is_attached().then(|| session.fetches());
-    let ctx = Ctx { touches: session.touches, fetches: fetches.as_ref(), ..Ctx::new(moment.wall, session.db, &permit) };
-    match execute(&ctx, session, reply) {
+    let named = session.request.name.as_ref().map(|name| Named { name: *name, slot, unresolved: Cell::default() });
+    let ctx = Ctx {
+        now: moment.wall,
+        db: session.db,
+        touches: session.touches,
+        permit: &permit,
+        fetches: fetches.as_ref(),
+        named: named.as_ref(),
+    };
+    // A receipt copies the reply from the buffer, so the reply must be whole there.
+    let was_sharing = named.is_some() && reply.set_sharing(false);
+    let outcome = execute(&ctx, session, reply);
+    if was_sharing {
+        reply.set_sharing(true);
+    }
+    match outcome {
         // The engine rejected the command as malformed, before it accessed any data.
         GatedOutcome::Replied { .. } if verdict.get().is_none() => RequestOutcome::Replied,
         GatedOutcome::Waiting => RequestOutcome::Blocked(None),
@@ -116,6 +131,9 @@ pub(crate) fn run_gated_with_session(
         }
         GatedOutcome::NotPermitted => {
             reply.truncate(mark);
+            if let Some(cause) = named.and_then(|named| named.unresolved.get()) {
+                return doubt::give_up(thread, session, cause, reply);
+            }
             let diversion = match verdict.get() {
                 Some(Admission::Refused) if thread.rings.was_restoring() && !ignores_restore => {
                     Diversion::Refuse(if thread.config.is_standalone { LOADING_STANDALONE } else { LOADING })

@@ -80,6 +80,7 @@ fn is_allowed(thread: &Thread, session: &Session) -> bool {
     // The primary has the client's state, counts a bucket's requests, and reports missing keys. If the slow log takes
     // every command, only the primary's can show their order.
     let needs_primary = session.is_tracked()
+        || session.request.is_in_doubt()
         || session.is_listener()
         || session.forwarding.watched().is_some()
         || shared.bucket_rates.is_limited(session.db)

@@ -13,12 +13,12 @@ use std::io;
 use std::rc::Rc;
 use std::task::{Context, Poll};
 
-use ringmaster_engine::{Protocol, ReplyBuf};
+use ringmaster_engine::{Protocol, ReplyBuf, RequestName};
 use ringmaster_replica::{Answer, Gate, GateSnapshot, Mono, Ticket, TicketKind};
 use ringmaster_ring::{Database, Seq};
 use ringmaster_runtime::feed::Barrier;
 
-use super::session::Transaction;
+use super::session::{RerunKind, Session};
 use crate::net::buffer_pool::{self, LONG_BYTES};
 use crate::net::stream::ClientStream;
 use crate::proxy::pool::Pool;
@@ -69,18 +69,33 @@ enum HoldReason {
     Proxied { proxied: Rc<ProxiedRequest>, silent: bool },
 }
 
-/// The request or transaction that produced a reply, if it can be executed again. `db` is the database in which it ran.
+/// The request or transaction that produced a reply, if it can be executed again.
 #[derive(Clone, Debug)]
-pub(crate) enum RerunSource {
-    /// The request that begins at this offset of the connection's input.
-    Request {
-        offset: u64,
-        db: Database,
-    },
-    Transaction {
-        transaction: Rc<Transaction>,
-        db: Database,
-    },
+pub(crate) struct RerunSource {
+    pub(crate) kind: RerunKind,
+    /// The database in which it ran.
+    pub(crate) db: Database,
+    pub(crate) name: Option<Box<RequestName>>,
+}
+
+impl RerunSource {
+    /// The session's current request, which ran in `db`.
+    #[inline]
+    pub(crate) fn new(kind: RerunKind, db: Database, session: &Session) -> Self {
+        Self { kind, db, name: session.request.name.as_ref().map(|name| Box::new(*name)) }
+    }
+}
+
+impl HeldReply {
+    /// The source of a reply whose request can be executed again from the input.
+    fn request_source(&self) -> Option<&RerunSource> {
+        match &self.reason {
+            HoldReason::Gate { source: Some(source), .. } | HoldReason::Void { source } => {
+                matches!(source.kind, RerunKind::Request).then_some(source)
+            }
+            _ => None,
+        }
+    }
 }
 
 /// The status of the first held reply.
@@ -97,8 +112,11 @@ pub(crate) enum HoldStatus {
     Unanswerable,
     /// The first reply is waiting for other members. The client is woken when they respond.
     Remote,
-    /// The first request was proxied, and its outcome is unknown. Close the connection after the replies before it.
-    Lost,
+    /// The first request was proxied, and has no reply. Close the connection after the replies before it.
+    Lost {
+        /// Another attempt could not answer it either.
+        is_given_up: bool,
+    },
 }
 
 impl Replies {
@@ -156,7 +174,7 @@ impl Replies {
         self.has_gated
     }
 
-    fn discard_held(&mut self) {
+    pub(crate) fn discard_held(&mut self) {
         self.held.clear();
         self.has_gated = false;
         self.buf.truncate(self.ready);
@@ -181,6 +199,11 @@ impl Replies {
     /// The input offset of the first request whose reply is held.
     pub(crate) fn first_held_offset(&self) -> Option<u64> {
         self.held.front().map(|held| held.request_offset)
+    }
+
+    /// Whether a named request could be executed again.
+    pub(crate) fn holds_named(&self) -> bool {
+        self.held.iter().filter_map(HeldReply::request_source).any(|source| source.name.is_some())
     }
 
     /// Resends the proxied requests that other members have not executed, in the client's order.
@@ -221,10 +244,7 @@ impl Replies {
                 HoldReason::Order | HoldReason::Barrier(_) => {}
                 HoldReason::Proxied { proxied, silent } => match proxied.progress() {
                     Progress::InFlight => return HoldStatus::Remote,
-                    Progress::Lost => {
-                        self.discard_held();
-                        return HoldStatus::Lost;
-                    }
+                    Progress::Lost => return HoldStatus::Lost { is_given_up: proxied.is_given_up() },
                     Progress::Answered => {
                         let reply = if *silent { Vec::new() } else { proxied.reply() };
                         front.bytes = reply.len();
@@ -304,17 +324,8 @@ impl Replies {
     /// Discards all held replies, if each is for a request that changed nothing and ran in `current_db`. Returns the
     /// input offset of the first of these requests.
     pub(crate) fn rewind_reads(&mut self, current_db: Database) -> Option<u64> {
-        let request_of = |held: &HeldReply| match held.reason {
-            HoldReason::Gate { source: Some(RerunSource::Request { offset, db }), .. }
-            | HoldReason::Void { source: RerunSource::Request { offset, db } }
-                if db == current_db =>
-            {
-                Some(offset)
-            }
-            _ => None,
-        };
-        let first = request_of(self.held.front()?)?;
-        if !self.held.iter().all(|held| request_of(held).is_some()) {
+        let first = self.first_held_offset()?;
+        if !self.held.iter().all(|held| held.request_source().is_some_and(|source| source.db == current_db)) {
             return None;
         }
         self.discard_held();
@@ -390,15 +401,7 @@ impl Replies {
 
     /// The offset of the first input byte that must be kept, because its request may have to be executed again.
     pub(crate) fn input_needed_from(&self) -> Option<u64> {
-        self.held.iter().find_map(|held| match held.reason {
-            HoldReason::Gate { source: Some(RerunSource::Request { offset, .. }), .. }
-            | HoldReason::Void { source: RerunSource::Request { offset, .. } } => Some(offset),
-            HoldReason::Gate { .. }
-            | HoldReason::Void { .. }
-            | HoldReason::Order
-            | HoldReason::Barrier(_)
-            | HoldReason::Proxied { .. } => None,
-        })
+        self.held.iter().find(|held| held.request_source().is_some()).map(|held| held.request_offset)
     }
 }
 
@@ -418,7 +421,11 @@ mod tests {
     fn hold(replies: &mut Replies, gate: &Gate, access: Access, after: u64) {
         let mark = replies.mark();
         replies.buf().count(1);
-        let source = (access == Access::Read).then_some(RerunSource::Request { offset: 0, db: Database::ZERO });
+        let source = (access == Access::Read).then_some(RerunSource {
+            kind: RerunKind::Request,
+            db: Database::ZERO,
+            name: None,
+        });
         replies.hold_for_gate(mark, (gate.ticket(access), Seq(after)), source, Mono::ZERO);
     }
 

@@ -12,7 +12,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 pub(super) use one_server::{can_use_pool, must_pin, needs_primary};
-use ringmaster_engine::{CommandSpec, Flags, Handler, Keys, Merge, Protocol, ReplyBuf, SessionCommand, TxnCommand};
+use ringmaster_engine::{
+    CommandSpec, Flags, Handler, Keys, Merge, Protocol, ReplyBuf, RequestName, SessionCommand, TxnCommand,
+};
 use ringmaster_ring::{Acks, Feature, Slot};
 use ringmaster_runtime::feed::Barrier;
 
@@ -165,6 +167,7 @@ impl PooledPlan {
             session.proxy.record_write(&topology, slot);
         }
         let settings = client_settings(thread, session, protocol);
+        let name = session.request.name.map(|name| RequestName { has_lost_watch: session.has_lost_watch(), ..name });
         let caller = session.proxy.caller_for(thread, &session.client);
         if !caller.try_begin(topology.ring.epoch, &settings, constraints) {
             return RequestOutcome::Parked;
@@ -180,6 +183,7 @@ impl PooledPlan {
         let own_part = parts.iter().position(|part| part.target.member() == Some(thread.shared.holder));
         let only_counts = parts.iter().any(|part| part.target == Target::Optional(thread.shared.holder));
         let proxied = ProxiedRequest::new(caller, &settings, parts, join);
+        proxied.name.set(name);
         match (spec.handler, own_part) {
             // This member's part runs in this session, because only this session knows the calling client.
             (Handler::Session(command), Some(number)) => {

@@ -2,8 +2,8 @@
 //!
 //! The adapter holds one batch of requests until each has a reply. A primary executes the requests for its own slots,
 //! and a replica some of the reads. The others are proxied over pooled connections. Requests for one slot are executed
-//! in order. No request waits forever or closes the client's connection: if it times out, or its outcome is unknown, it
-//! gets an error reply.
+//! in order. No request waits forever: if it times out, or its outcome is unknown, it gets an error reply. Only a named
+//! request ends the connection instead, so that its sidecar offers it again.
 
 mod progress;
 mod reply;
@@ -14,17 +14,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub(crate) use reply::{Refusal, ScanPage, Values};
-use ringmaster_engine::{Flags, KeyLocation, Protocol, ReplyBuf, lookup};
+use ringmaster_engine::{Flags, KeyLocation, Protocol, ReplyBuf, RequestName, lookup};
 use ringmaster_replica::{Mono, Ticket, TicketKind};
 use ringmaster_ring::{Feature, Holder, RingEpoch, Seq, ShardId, Slot};
 
-use crate::commands::dispatch;
 use crate::commands::moment::Moment;
 use crate::commands::proxying::client_settings;
 use crate::commands::session::{RequestOutcome, Session};
+use crate::commands::{dispatch, doubt};
 use crate::proxy::merge::Join;
 use crate::proxy::pool::Pool;
 use crate::proxy::proxied::{Caller, Part, ProxiedRequest, SHARD_GONE, Target, slot_of_shard};
+use crate::proxy::upstream::UNANSWERABLE;
 use crate::routing::{ClientMode, Route, route};
 use crate::state::following::follows;
 use crate::state::registry::{Client, MemoryUsage};
@@ -76,6 +77,12 @@ pub(crate) struct Adapter {
     pub(crate) rejects_when_throttled: bool,
     /// How long a batch waits while none of its requests gets a reply.
     timeout: Duration,
+    /// The client has a sidecar that hides failovers from it, so a batch waits for one.
+    pub(crate) outlasts_failover: bool,
+    /// The outcome of a named request is unknown.
+    pub(crate) is_abandoned: bool,
+    /// A lost member may have executed requests of the batch.
+    is_in_doubt: bool,
     caller: Rc<Caller>,
     waiter: Rc<Waiter>,
     steps: Vec<Step>,
@@ -114,6 +121,7 @@ struct Step {
     args: Range<usize>,
     is_read: bool,
     was_lost: bool,
+    name: Option<Box<RequestName>>,
     state: State,
 }
 
@@ -159,6 +167,9 @@ impl Adapter {
             session,
             rejects_when_throttled: false,
             timeout,
+            outlasts_failover: false,
+            is_abandoned: false,
+            is_in_doubt: false,
             caller: Caller::new(Arc::clone(client)),
             waiter: Waiter::new(Arc::clone(client)),
             thread,
@@ -196,8 +207,9 @@ impl Adapter {
         self.add_request(executor, (args, None))..self.steps.len()
     }
 
-    /// Like [`Self::add`], for a request whose first argument is `key`.
+    /// Like [`Self::add`], for a request whose first argument is `key`. It gets the name that the session has for it.
     pub(crate) fn add_for_key(&mut self, key: KeyLocation, args: &[&[u8]]) -> usize {
+        self.is_in_doubt |= self.session.request.is_in_doubt();
         self.add_request(Executor::Key(key.slot()), (args, Some(key)))
     }
 
@@ -231,7 +243,8 @@ impl Adapter {
             }
         }
         let is_read = args.first().and_then(|name| lookup(name)).is_some_and(|spec| spec.flags.has(Flags::READONLY));
-        self.steps.push(Step { executor, args: first..self.arg_ends.len(), is_read, was_lost: false, state });
+        let name = self.session.request.name.take().map(Box::new);
+        self.steps.push(Step { executor, args: first..self.arg_ends.len(), is_read, was_lost: false, name, state });
         self.steps.len() - 1
     }
 
@@ -246,7 +259,14 @@ impl Adapter {
         if self.steps.len() == first {
             // There are no shards yet. Waiting would not help: the shards of a later ring would not get the request.
             let state = self.fail(NOT_EXECUTED);
-            self.steps.push(Step { executor: Executor::Local, args: 0..0, is_read: true, was_lost: false, state });
+            self.steps.push(Step {
+                executor: Executor::Local,
+                args: 0..0,
+                is_read: true,
+                was_lost: false,
+                name: None,
+                state,
+            });
         }
         first..self.steps.len()
     }
@@ -306,7 +326,7 @@ impl Adapter {
         self.arg_bytes.clear();
         self.replies.clear();
         (self.began, self.has_backlog, self.resumes_at, self.request_bytes) = (None, false, None, 0);
-        (self.is_stalled, self.has_proxied_own_slot, self.awaits_commit) = (false, false, false);
+        (self.is_stalled, self.has_proxied_own_slot, self.awaits_commit, self.is_in_doubt) = Default::default();
         if self.arg_bytes.capacity().max(self.replies.capacity()) > RETAINED_BYTES_MAX {
             self.shrink();
         }
@@ -385,6 +405,7 @@ impl Adapter {
             part.names_client.set(topology.is_some_and(|topology| topology.ring.has(Feature::NamedClients)));
         }
         let proxied = ProxiedRequest::new(&self.caller, &settings, vec![part], Join::ONE);
+        proxied.name.set(self.session.request.name);
         Pool::of_thread().send(&self.thread, topology, &proxied);
         State::Proxied { proxied, to }
     }
@@ -405,7 +426,16 @@ impl Adapter {
         let Self { thread, session, replies, .. } = self;
         let mark = replies.len();
         session.request.bytes = args.iter().map(|arg| arg.len()).sum();
-        match dispatch::request(thread, session, request, moment, replies) {
+        let mut outcome = dispatch::request(thread, session, request, moment, replies);
+        if session.request.is_in_doubt() {
+            outcome = doubt::distrust_error(thread, session, outcome, (replies, mark));
+        }
+        match outcome {
+            RequestOutcome::Close if replies.as_bytes().get(mark..) == Some(UNANSWERABLE) => {
+                session.client.request_close();
+                self.has_backlog = true;
+                self.fail(UNKNOWN)
+            }
             RequestOutcome::Replied => self.take_reply(mark, moment.now),
             RequestOutcome::Gated { ticket, after, .. } => State::Gated { ticket, after, reply: mark..replies.len() },
             // The request is parked, or another member has become the primary.
@@ -430,9 +460,18 @@ impl Adapter {
         State::Queued
     }
 
+    /// Handles a request whose outcome is unknown. A named one ends the connection, or only its link.
+    fn lose(&mut self, is_named: bool, is_offered_again: bool) -> State {
+        if is_named {
+            self.is_abandoned |= is_offered_again;
+            self.session.client.request_close();
+        }
+        self.fail(UNKNOWN)
+    }
+
     fn fail(&mut self, error: &str) -> State {
         let mark = self.replies.len();
-        self.replies.error(error);
+        self.replies.error(if self.is_in_doubt { UNKNOWN } else { error });
         State::Replied(mark..self.replies.len())
     }
 }

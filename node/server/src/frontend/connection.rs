@@ -15,7 +15,7 @@ mod transfer;
 mod waits;
 
 use std::ops::ControlFlow;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -112,6 +112,10 @@ pub(crate) struct Connection {
     /// The last turn ended although there were more requests to execute.
     is_cut_short: bool,
     sidecar: Option<Rc<Sidecar>>,
+    /// The offset of the request that another member's last marker has named.
+    named_offset: u64,
+    /// The sidecar will offer the input from this offset on to another member, once it has the replies before it.
+    abandoned_at: Option<u64>,
     /// The forwarding member was told that this one is not the primary. Its subscriber still gets messages until this
     /// time, while the next primary takes over.
     pushes_until: Option<Mono>,
@@ -195,6 +199,8 @@ impl Connection {
             turns: 0,
             is_cut_short: false,
             sidecar: None,
+            named_offset: 0,
+            abandoned_at: None,
             pushes_until: None,
         }
     }
@@ -273,6 +279,7 @@ impl Connection {
             }
         }
         self.waiter.stop();
+        self.acknowledge_before_abandoned();
         if let Some(greeting) = self.session.greeting.take() {
             return self.continue_as_link(*greeting);
         }
@@ -309,7 +316,8 @@ impl Connection {
     /// Forwards the remaining requests to another member. If the client's connection state cannot be transferred, the
     /// connection is closed and the client must reconnect. In cluster mode, the primary of `slot` executes only some
     /// requests, and then the connection is returned to be served here again.
-    async fn forward(self: Box<Self>, slot: Option<Slot>) -> Option<Box<Self>> {
+    async fn forward(mut self: Box<Self>, slot: Option<Slot>) -> Option<Box<Self>> {
+        self.checkpoint();
         let Self {
             thread, stream, registration, mut session, input, mut replies, waiter, waits_until, sidecar, ..
         } = *self;
@@ -332,6 +340,8 @@ impl Connection {
             transfer.state.set_sidecar(sidecar.has_handed_over());
             sidecar.mark_changed_if(std::mem::take(&mut session.is_changed));
         }
+        let protocol = replies.buf().protocol();
+        let offset = input.sent_offset(input.offset()).filter(|_| !session.is_queueing());
         let retained = temporary.is_some().then_some((session, replies));
         let pinned_thread = Rc::clone(&thread);
         let parts = pinned::Parts {
@@ -345,8 +355,16 @@ impl Connection {
             temporary,
             sidecar: sidecar.clone(),
         };
+        let mut running = pin!(pinned::run(parts));
+        let renewing = std::future::poll_fn(|cx| {
+            // A blocked request may outlast the ticket, and only the session knows what belongs into the next one.
+            if let (Some(sidecar), Some(offset), Some((session, _))) = (&sidecar, offset, &retained) {
+                sidecar.renew_ticket(offset, || session.snapshot(protocol));
+            }
+            running.as_mut().poll(cx)
+        });
         let ResumedConnection { stream, registration, input, to_client, is_input_closed, waits_until, temporary } =
-            pinned::run(parts).await?;
+            renewing.await?;
         let (mut session, mut replies) = retained?;
         session.end_forwarding(temporary);
         session.is_changed |= watches;
@@ -531,6 +549,10 @@ impl Connection {
             }
         }
         if !self.finish_flush() || matches!(self.front, Front::AtSource { .. }) && !self.finish_at_source(moment.now) {
+            return;
+        }
+        if self.sidecar.is_some() && !self.send_withheld() {
+            self.front = Front::Parked;
             return;
         }
         let was_parked = matches!(self.front, Front::Parked);

@@ -55,6 +55,8 @@ struct Connection {
     input: Vec<u8>,
     /// Where the next request begins in the input.
     at: usize,
+    /// The length of the input, which is lent out while its requests are taken.
+    input_bytes: usize,
     framer: Framer,
     /// A multi-key request whose keys did not all fit into the last batch.
     retrieval: Option<Retrieval>,
@@ -128,6 +130,7 @@ impl Connection {
             port_owner: bucket.map(|(name, _)| name.to_owned()),
             input: Vec::new(),
             at: 0,
+            input_bytes: 0,
             framer: Framer::default(),
             retrieval: None,
             pending: Vec::new(),
@@ -152,7 +155,9 @@ impl Connection {
     }
 
     async fn serve(mut self) {
-        if let Ok(refusal) = self.run().await {
+        let ended = self.run().await;
+        self.sidecar.iter().filter(|_| self.adapter.is_abandoned).for_each(|sidecar| sidecar.abandon());
+        if let Ok(refusal) = ended {
             self.adapter.thread.counters.protocol_errors().add(1);
             super::ports::reject(self.stream, &refusal).await;
         }
@@ -194,6 +199,7 @@ impl Connection {
     /// Adds the requests that have arrived to the batch, until it is full.
     fn take_requests(&mut self) -> AfterBatch {
         let input = std::mem::take(&mut self.input);
+        self.input_bytes = input.len();
         let is_authenticated = self.adapter.is_authenticated();
         let of_clients = self.adapter.thread.limits();
         let limits = match is_authenticated {
@@ -299,6 +305,9 @@ impl Connection {
         let located = ahead.locate(&key);
         let command = operation.command().as_bytes();
         let token = if matches!(data, ValueBlock::Block(_)) { self.refills.take(&key) } else { None };
+        if matches!(data, ValueBlock::None | ValueBlock::Block(_)) {
+            self.name_request(operation.command(), start);
+        }
         let step = match data {
             ValueBlock::None => self.adapter.add_for_key(located, &[command, &key, text]),
             ValueBlock::Block(data) => match token.as_deref().filter(|_| operation.is_plain_set()) {
@@ -328,6 +337,8 @@ impl Connection {
             Some(key) => {
                 keys.start = keys.end - words.0.len();
                 let head = input.get(head.clone()).unwrap_or_default();
+                let (command, start) = (*command, keys.start - key.len());
+                self.name_request(command, start);
                 let step = self.adapter.add_for_key(ahead.locate(key), &[command.as_bytes(), key, head]);
                 self.pending.push(PendingReply::Value { step });
             }

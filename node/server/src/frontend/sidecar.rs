@@ -17,8 +17,10 @@ use super::connection::Connection;
 use super::memcached;
 use crate::net::link::Link;
 use crate::net::stream::ClientStream;
-use crate::proxy::sidecar::{Sidecar, count_as_client_memory};
-use crate::proxy::ticket::{Signer, Ticket, TicketError};
+use crate::proxy::naming::Naming;
+use crate::proxy::sidecar::{Sidecar, count_as_client_memory, promise_receipts_if_kept};
+use crate::proxy::ticket::{Signer, Ticket};
+use crate::state::refusals::Refusal;
 use crate::state::registry::{Client, Registration};
 use crate::state::retirement::takes_clients;
 use crate::state::ring_config;
@@ -68,10 +70,9 @@ pub(super) fn serve(
         if purpose == Purpose::Watch {
             return Box::pin(watch(&thread, &link, &registration.client)).await;
         }
-        let client = Arc::clone(&registration.client);
-        let is_ended = run_session(&thread, &link, registration, greeting, port).await.unwrap_or_else(|error| {
-            thread.shared.refused_sessions.fetch_add(1, Ordering::Relaxed);
-            tracing::debug!(client = %client.addr, %error, "a sidecar's session is not resumed");
+        promise_receipts_if_kept(&thread, &link);
+        let is_ended = run_session(&thread, &link, registration, greeting, port).await.unwrap_or_else(|refusal| {
+            thread.shared.refusals.record(refusal);
             true
         });
         if is_ended {
@@ -90,15 +91,16 @@ async fn run_session(
     registration: Registration,
     Greeting { purpose, address }: Greeting,
     port: Port,
-) -> Result<bool, TicketError> {
+) -> Result<bool, Refusal> {
     let client = Arc::clone(&registration.client);
     let Some(payload) = receive(thread, link, &client, |cx| link.poll_begin(cx)).await else { return Ok(false) };
-    let Begin { doubtful_bytes, has_former, ticket } = Begin::parse(&payload).ok_or(TicketError::Forged)?;
+    let naming = Naming::new(link);
+    let Begin { doubtful_bytes, has_former, ticket } = Begin::parse(&payload).ok_or(Refusal::Ticket)?;
     let port_name = match &port {
         Port::Resp => "resp".to_owned(),
         Port::Memcached(bucket) => format!("memcached {}", bucket.as_ref().map_or("", |(name, _)| name)),
     };
-    let signer = Signer::of(thread, &port_name).ok_or(TicketError::Forged)?;
+    let signer = Signer::of(thread, &port_name).ok_or(Refusal::Ticket)?;
     let mut ticket = (!ticket.is_empty()).then(|| signer.verify(ticket, wall_now_ms()).map(Box::new)).transpose()?;
     drop(payload);
     let mut stream = ClientStream::Sidecar(Rc::clone(link));
@@ -118,7 +120,7 @@ async fn run_session(
         thread.shared.registry.keep_id(&client, ticket.client_id);
     }
     let parts = (Rc::clone(link), Rc::clone(thread), client);
-    let sidecar = Rc::new(Sidecar::new(parts, port_name, ticket.as_deref(), has_former));
+    let sidecar = Rc::new(Sidecar::new(parts, port_name, naming, ticket.as_deref(), has_former));
     let thread = Rc::clone(thread);
     let for_session = Rc::clone(&sidecar);
     let start = Start { thread, stream, registration, sidecar: for_session, address, ticket, input, doubtful_bytes };

@@ -62,7 +62,9 @@ pub(crate) struct Input {
 /// How [`Input::replace`] has made offsets differ from those in the bytes that the peer has sent.
 #[derive(Clone, Copy, Debug, Default)]
 struct Replaced {
-    /// The end of the last replaced request, and the same position in the peer's bytes.
+    /// The start and the end of the last replaced request, and the same positions in the peer's bytes.
+    start: u64,
+    sent_start: Option<u64>,
     end: u64,
     sent_end: u64,
 }
@@ -240,12 +242,15 @@ impl Input {
         self.buf.splice(self.at.min(end)..end, request.iter().copied());
         self.rewind(self.offset());
         let sent_end = self.sent_offset(self.offset().saturating_add(len as u64)).unwrap_or(self.replaced.sent_end);
-        self.replaced = Replaced { end: self.offset().saturating_add(request.len() as u64), sent_end };
+        let start = self.offset();
+        let end = start.saturating_add(request.len() as u64);
+        self.replaced = Replaced { start, sent_start: self.sent_offset(start), end, sent_end };
     }
 
-    /// Converts an offset to one in the bytes that the peer has sent. `None` before the end of a replaced request.
+    /// Converts an offset to one in the bytes that the peer has sent. `None` before a replaced request.
     pub(crate) fn sent_offset(&self, offset: u64) -> Option<u64> {
-        Some(offset.checked_sub(self.replaced.end)?.saturating_add(self.replaced.sent_end))
+        let Replaced { start, sent_start, end, sent_end } = self.replaced;
+        offset.checked_sub(end).map(|after| after.saturating_add(sent_end)).or(sent_start.filter(|_| offset == start))
     }
 
     /// How many requests were consumed.
@@ -506,6 +511,7 @@ mod tests {
         assert_eq!(take(&mut input).unwrap()[1], b"a");
         input.parse_ahead(&ParseLimits::default());
         input.replace(8, b"*2\r\n$4\r\nPING\r\n$5\r\nother\r\n");
+        assert_eq!([0, 8, 33].map(|offset| input.sent_offset(offset)), [None, Some(8), Some(16)]);
         assert_eq!(take(&mut input).unwrap()[1], b"other");
         assert_eq!(take(&mut input).unwrap()[1], b"c");
         input.read_buffer().extend_from_slice(b"NG d\r\n");

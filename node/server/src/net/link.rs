@@ -12,7 +12,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use ringmaster_sidecar::frames::{Begin, CHUNK_BYTES_MAX, Decoder, InvalidFrame, Kind};
+use ringmaster_sidecar::frames::{Begin, CHUNK_BYTES_MAX, Decoder, Identity, InvalidFrame, Kind, number};
 use tokio::time::{Sleep, sleep, timeout};
 
 use super::stream::ClientStream;
@@ -51,12 +51,18 @@ struct State {
     is_closed: bool,
     /// The offset of the last `Ack`. `None` if output has followed it.
     acknowledged: Option<u64>,
+    /// The offset from which on this member has promised receipts.
+    receipts_from: Option<u64>,
     phase: Phase,
 }
 
 /// What the sidecar has sent besides the application's bytes.
 #[derive(Debug, Default)]
 struct Received {
+    identity: Option<Identity>,
+    /// How much input has arrived, and how much of it the sidecar knows to be answered.
+    input_bytes: u64,
+    answered: u64,
     has_begun: bool,
     begin: Vec<u8>,
     /// `Begin` has announced carried messages.
@@ -94,6 +100,7 @@ impl Link {
             received: Received::default(),
             is_closed: false,
             acknowledged: Some(0),
+            receipts_from: None,
             phase: Phase::Serving,
         }))
     }
@@ -120,7 +127,32 @@ impl Link {
         }
     }
 
-    /// Waits for the sidecar's first frame, and returns its payload. `None` if the link ends first.
+    /// Whether the last `Ack` was for `offset`, and no output has followed it.
+    pub(crate) fn rests_at(&self, offset: u64) -> bool {
+        self.0.borrow().acknowledged == Some(offset)
+    }
+
+    /// Tells the sidecar that the writes in all further input leave receipts.
+    pub(crate) fn promise_receipts(&self) {
+        let State { receipts_from, received, output, .. } = &mut *self.0.borrow_mut();
+        Kind::Receipts.encode(&receipts_from.insert(received.input_bytes).to_be_bytes(), output);
+    }
+
+    pub(crate) fn receipts_from(&self) -> Option<u64> {
+        self.0.borrow().receipts_from
+    }
+
+    /// `None` for a sidecar that does not name its requests.
+    pub(crate) fn identity(&self) -> Option<Identity> {
+        self.0.borrow().received.identity
+    }
+
+    /// The sidecar will not offer the input before this offset again.
+    pub(crate) fn answered(&self) -> u64 {
+        self.0.borrow().received.answered
+    }
+
+    /// Waits for the sidecar's `Begin`, and returns its payload. `None` if the link ends first.
     pub(crate) fn poll_begin(&self, cx: &mut Context<'_>) -> Poll<Option<Vec<u8>>> {
         let state = &mut *self.0.borrow_mut();
         while !state.received.has_begun && !state.is_closed {
@@ -327,9 +359,14 @@ impl Received {
                     Begin::parse(payload).is_some_and(|begin| begin.has_former && begin.doubtful_bytes == 0);
                 (self.has_begun, self.begin) = (true, payload.to_vec());
             }
+            (Kind::Identity, false) => self.identity = Some(Identity::parse(payload).ok_or(InvalidFrame)?),
             (Kind::Begin, true) | (_, false) => return Err(InvalidFrame),
             (Kind::Data, _) if self.has_stopped => return Err(InvalidFrame),
-            (Kind::Data, _) => input.extend_from_slice(payload),
+            (Kind::Data, _) => {
+                self.input_bytes += payload.len() as u64;
+                input.extend_from_slice(payload);
+            }
+            (Kind::Ack, _) => self.answered = number(payload)?,
             // Any frame answers it.
             (Kind::Ping, _) if output.is_empty() => Kind::Pong.encode(&[], output),
             (Kind::Ready, _) => (self.is_ready, self.news.is_ready) = (true, true),

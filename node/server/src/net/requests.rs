@@ -1,5 +1,6 @@
-//! Encodes requests in RESP, and counts the replies to expect.
+//! Encodes requests in RESP, and counts the replies to expect. Also splits encoded requests again.
 
+use ringmaster_engine::{ParseLimits, ParseStatus, RequestParser};
 use serde::{Deserialize, Serialize};
 
 /// Enough for the header and the line ends of an argument.
@@ -51,4 +52,18 @@ impl Requests {
     pub(crate) fn replies(&self) -> usize {
         self.replies
     }
+}
+
+/// The offset and the arguments of each complete request at the start of `bytes`.
+pub(crate) fn split_requests(bytes: &[u8]) -> impl Iterator<Item = (u64, Vec<Vec<u8>>)> {
+    let mut offset = 0;
+    std::iter::from_fn(move || {
+        let rest = bytes.get(offset..)?;
+        let mut parser = RequestParser::new();
+        let Ok(ParseStatus::Complete { consumed }) = parser.advance(rest, &ParseLimits::AUTHENTICATED) else {
+            return None;
+        };
+        offset += consumed;
+        Some(((offset - consumed) as u64, parser.args(rest).map(<[u8]>::to_vec).collect()))
+    })
 }

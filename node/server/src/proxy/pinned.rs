@@ -49,6 +49,7 @@ use tokio::time::Sleep;
 
 use super::connection_state::{ConnectionState, ReplyMode};
 use super::introduction::Introduction;
+use super::naming::write_marker;
 use super::sidecar::{Handover, Sidecar};
 use super::upstream::{
     self, BACKLOG_BYTES_MAX, DIAL_TIMEOUT, Destination, READ_AHEAD_BYTES_MAX, RETRY, Reply, ReplyOptions, Upstream,
@@ -508,6 +509,7 @@ impl PinnedConnection {
                 Effect::Waits(Some(until)) => time_left::with_deadline(until, boot_now(), bytes, &self.limits),
                 _ => None,
             };
+            request.name.iter().for_each(|name| write_marker(name, requests));
             requests.extend_from_slice(in_time.as_ref().map_or(bytes, Requests::wire));
             self.unsent = self.unsent.saturating_add(1);
         }
@@ -580,7 +582,7 @@ impl PinnedConnection {
                     self.leave_primary(true)?;
                 }
                 Ok(Some(Reply::Ended)) if self.temporary.is_some() && self.sent.is_empty() => self.upstream = None,
-                Ok(Some(Reply::Ended | Reply::TooLarge)) => self.end_with_replies(),
+                Ok(Some(Reply::Ended | Reply::Unanswerable)) => self.end_with_replies(),
                 Err(error) => {
                     tracing::warn!(%error, "the primary of what this member forwards");
                     if matches!(error, UpstreamError::Greeting(_)) && self.fail_temporary(Failure::Refused) {

@@ -12,12 +12,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ringmaster_engine::Protocol;
+use ringmaster_engine::{Protocol, RequestName};
 use ringmaster_ring::{Holder, Ring};
 use tokio::sync::Notify;
 
 use super::connection_state::ConnectionState;
 use super::introduction::Introduction;
+use super::naming::write_marker;
 use super::proxied::{Caller, Part, ProxiedRequest, SHARD_GONE, Target};
 use super::upstream::{
     self, DIAL_TIMEOUT, Destination, READ_AHEAD_BYTES_MAX, REPLY_TIMEOUT, RETRY, Reply, ReplyOptions, Upstream,
@@ -281,8 +282,10 @@ impl Pool {
         }
         for (index, (proxied, number)) in queue.into_iter().enumerate() {
             let precedes_write = last_writes.get(&proxied.caller.client.id).is_some_and(|last| index < *last);
+            let is_in_doubt = proxied.name.get().is_some_and(|name| name.in_doubt_since.is_some());
             match &end {
                 End::Lost if index < sent => proxied.mark_lost(number, precedes_write),
+                End::Refused(_) if refusals > REFUSALS_MAX && is_in_doubt => proxied.give_up(),
                 End::Refused(why) if refusals > REFUSALS_MAX => {
                     let why = why.trim_start_matches('-');
                     proxied.set_reply(
@@ -420,7 +423,7 @@ async fn transfer(pool: &Pool, connection: &PooledConnection, upstream: Upstream
         while let Some(primary) = &mut upstream {
             match primary.reply(&mut reply, options) {
                 Ok(None) => break,
-                Ok(Some(answer @ (Reply::Answered { .. } | Reply::TooLarge))) => {
+                Ok(Some(answer @ (Reply::Answered { .. } | Reply::Unanswerable))) => {
                     if !std::mem::replace(&mut is_proven, true) {
                         pool.forget_failures(connection.to);
                     }
@@ -433,7 +436,7 @@ async fn transfer(pool: &Pool, connection: &PooledConnection, upstream: Upstream
                     connection.sent.set(connection.sent.get().saturating_sub(1));
                     let answered = connection.queue.borrow_mut().pop_front();
                     match answered {
-                        Some((proxied, _)) if matches!(answer, Reply::TooLarge) => proxied.give_up(),
+                        Some((proxied, _)) if matches!(answer, Reply::Unanswerable) => proxied.give_up(),
                         Some((proxied, number)) => proxied.set_reply(number, std::mem::take(&mut reply)),
                         None => {}
                     }
@@ -476,6 +479,9 @@ impl PooledConnection {
                     let mut note = Requests::default();
                     note.add_unanswered(&[NEXT_CLIENT, proxied.caller.client.addr.to_string().as_bytes()]);
                     requests.extend_from_slice(note.wire());
+                }
+                if let Some(name) = proxied.name.get().filter(|_| self.sharing != Sharing::Admin) {
+                    write_marker(&RequestName { part: *number as u32, ..name }, requests);
                 }
                 requests.extend_from_slice(part.requests.wire());
             }

@@ -9,6 +9,7 @@ use std::fmt;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use ringmaster_engine::RequestName;
 use ringmaster_ring::{Holder, Ring, RingEpoch, Shard, ShardId, Slot};
 
 use super::merge::Join;
@@ -139,8 +140,7 @@ impl Caller {
 
 /// How often shards have resumed without all of their acknowledged writes.
 fn count_losses(ring: &Ring) -> u32 {
-    let of_shard = |shard: &Shard| [shard.losses, shard.disks.tails_lost, shard.stale.resumes];
-    ring.shards.values().flat_map(of_shard).fold(0, u32::saturating_add)
+    ring.shards.values().map(Shard::all_losses).fold(0, u32::saturating_add)
 }
 
 /// The reply to a request for a shard whose last slots have migrated away. The shards that own them now may have
@@ -242,10 +242,12 @@ enum PartReply {
 pub(crate) struct ProxiedRequest {
     pub(crate) caller: Rc<Caller>,
     pub(crate) settings: Rc<ClientSettings>,
+    pub(crate) name: Cell<Option<RequestName>>,
     parts: Vec<Part>,
     /// How many parts have no reply.
     missing: Cell<usize>,
     is_lost: Cell<bool>,
+    is_given_up: Cell<bool>,
     join: Join,
     held_bytes: Cell<usize>,
     reply_bytes: Cell<usize>,
@@ -268,7 +270,9 @@ impl ProxiedRequest {
             settings: Rc::clone(settings),
             missing: Cell::new(parts.len()),
             parts,
+            name: Cell::default(),
             is_lost: Cell::default(),
+            is_given_up: Cell::default(),
             join,
             held_bytes: Cell::default(),
             reply_bytes: Cell::default(),
@@ -341,11 +345,21 @@ impl ProxiedRequest {
         if !precedes_write && self.part(number).is_some_and(|part| part.is_read && !part.was_lost.replace(true)) {
             return self.requeue(number);
         }
-        self.give_up();
+        self.lose();
     }
 
     /// Has the client disconnected once it has the replies to its earlier requests.
     pub(crate) fn give_up(&self) {
+        self.is_given_up.set(true);
+        self.lose();
+    }
+
+    /// Whether another attempt could not answer the lost request either.
+    pub(crate) fn is_given_up(&self) -> bool {
+        self.is_given_up.get()
+    }
+
+    fn lose(&self) {
         self.is_lost.set(true);
         self.caller.make_exclusive();
         self.caller.client.poke();

@@ -12,16 +12,18 @@ use std::sync::atomic::Ordering;
 use std::task::Context;
 use std::time::Duration;
 
-use ringmaster_engine::ParseLimits;
+use ringmaster_engine::{ParseLimits, RequestName, lookup};
 use ringmaster_replica::Mono;
 use ringmaster_runtime::env::{boot_now, wall_now_ms};
 use ringmaster_sidecar::frames::{Greeting, Kind};
 use tokio::time::{Instant, Sleep};
 
+use super::naming::{Naming, keeps_receipts, may_write};
 use super::pinned::time_left::with_deadline;
 use super::ticket::{self, Signer, Snapshot, Ticket};
 use crate::net::input::Input;
 use crate::net::link::{Link, News, OVERLAP};
+use crate::state::refusals::Refusal;
 use crate::state::registry::{Client, MemoryUsage};
 use crate::state::thread::Thread;
 
@@ -45,6 +47,7 @@ pub(crate) struct Sidecar {
     client: Arc<Client>,
     /// The kind of port, to which tickets are bound.
     port: String,
+    pub(crate) naming: Option<Naming>,
     state: RefCell<State>,
 }
 
@@ -107,6 +110,7 @@ impl Sidecar {
     pub(crate) fn new(
         (link, thread, client): (Rc<Link>, Rc<Thread>, Arc<Client>),
         port: String,
+        naming: Option<Naming>,
         ticket: Option<&Ticket>,
         has_former: bool,
     ) -> Self {
@@ -131,7 +135,7 @@ impl Sidecar {
             timer: Box::pin(tokio::time::sleep(ticket::LIFETIME / 2)),
             is_ticking: false,
         };
-        Self { link, thread, client, port, state: RefCell::new(state) }
+        Self { link, thread, client, port, naming, state: RefCell::new(state) }
     }
 
     /// Acts on the sidecar's frames and on timers, and flushes the link. Call it after each poll of the connection.
@@ -144,6 +148,9 @@ impl Sidecar {
         }
         if self.thread.shared.retirement.moves_clients() && !self.client.mail.carry.is_merging() {
             self.ask(state);
+        }
+        if self.naming.is_some() && self.link.receipts_from().is_none() {
+            promise_receipts_if_kept(&self.thread, &self.link);
         }
         loop {
             let is_busy = state.asked.is_some() || state.is_changed || !matches!(state.merge, Merge::Over);
@@ -163,6 +170,43 @@ impl Sidecar {
     /// Records whether a request may have changed the session's state.
     pub(crate) fn mark_changed_if(&self, is_changed: bool) {
         self.state.borrow_mut().is_changed |= is_changed;
+    }
+
+    /// Whether the session needs a new ticket before the next `Ack`.
+    pub(crate) fn is_changed(&self) -> bool {
+        self.state.borrow().is_changed
+    }
+
+    /// Whether the session's writes leave receipts.
+    pub(crate) fn names_requests(&self) -> bool {
+        self.naming.is_some() && self.link.receipts_from().is_some()
+    }
+
+    /// The name of the input's current request, of `len` bytes, if it needs one.
+    pub(crate) fn name_request(&self, input: &Input, len: usize) -> Option<RequestName> {
+        let naming = self.naming.as_ref()?;
+        let may_write = input.args().next().and_then(lookup).is_some_and(may_write);
+        naming.name(input.sent_offset(input.offset())?, may_write, input.unparsed() > len)
+    }
+
+    /// Records that the input's current request has blocked at its primary.
+    pub(crate) fn record_wait(&self, input: &Input) {
+        if let Some((naming, offset)) = self.naming.as_ref().zip(input.sent_offset(input.offset())) {
+            naming.record_wait(offset);
+        }
+    }
+
+    /// Puts the input in doubt up to its last write, which begins at `offset`.
+    pub(crate) fn doubt_through(&self, offset: u64) -> Result<(), Refusal> {
+        let naming = self.naming.as_ref().filter(|naming| naming.has_receipts());
+        naming.map(|naming| naming.doubt_through(offset)).ok_or(Refusal::NoReceipts)
+    }
+
+    /// Issues a ticket that is due, if nothing has happened since the checkpoint at `offset`.
+    pub(crate) fn renew_ticket(&self, offset: u64, snapshot: impl FnOnce() -> Option<Snapshot>) {
+        if self.link.rests_at(offset) {
+            self.checkpoint(offset, 0, Some(snapshot));
+        }
     }
 
     /// Records that the output so far ends with a whole reply, and answers the input up to `offset`. `snapshot` is
@@ -219,11 +263,14 @@ impl Sidecar {
         }
     }
 
-    /// Whether to start no further request, because the session is about to move. `executed` is the number of requests
-    /// so far, if another one has arrived. Without `ties`, the last ones hold.
-    pub(crate) fn must_stop(&self, ties: Option<Ties>, executed: Option<u64>) -> bool {
+    /// Whether to start no request from `offset` on, because the session is about to move. `executed` is the number of
+    /// requests so far, if another one has arrived. Without `ties`, the last ones hold.
+    pub(crate) fn must_stop(&self, offset: Option<u64>, ties: Option<Ties>, executed: Option<u64>) -> bool {
         let state = &mut *self.state.borrow_mut();
         state.ties = ties.unwrap_or(state.ties);
+        if self.naming.as_ref().is_some_and(|naming| !naming.is_certain_from(offset.unwrap_or(0))) {
+            return false;
+        }
         if let Some(requests_max) = self.thread.config.moves_after_requests
             && !self.thread.shared.retirement.moves_clients()
         {
@@ -351,6 +398,12 @@ impl Issued {
     fn may_renew(self, transaction_bytes: usize) -> bool {
         let next = self.bytes.map(|bytes| bytes + transaction_bytes);
         next.is_some_and(|next| next <= SMALL_TICKET_BYTES || self.spent_bytes + next <= TICKET_BUDGET_BYTES)
+    }
+}
+
+pub(crate) fn promise_receipts_if_kept(thread: &Thread, link: &Link) {
+    if thread.rings.newest().is_some_and(|topology| keeps_receipts(&topology.ring)) {
+        link.promise_receipts();
     }
 }
 

@@ -11,6 +11,7 @@ use ringmaster_sidecar::frames::TICKET_BYTES_MAX;
 use serde::{Deserialize, Serialize};
 
 use super::connection_state::{ConnectionState, ReplyMode};
+use crate::state::refusals::Refusal;
 use crate::state::thread::Thread;
 
 const ROLE: &[u8] = b"sidecar ticket";
@@ -65,20 +66,6 @@ pub(crate) struct Signer<'a> {
     port: &'a str,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum TicketError {
-    #[error("no member of this cluster has signed it for this port")]
-    Forged,
-    #[error("it has expired")]
-    Expired,
-    #[error("its user is deleted or disabled, or no longer accepts its password")]
-    User,
-    #[error("its user may no longer have its settings or subscriptions")]
-    State,
-    #[error("a write may have been executed")]
-    WriteInDoubt,
-}
-
 impl Snapshot {
     /// Whether the state holds only for the next request, or grows with it.
     pub(crate) fn is_transient(&self) -> bool {
@@ -103,13 +90,13 @@ impl<'a> Signer<'a> {
         Some(signed)
     }
 
-    pub(crate) fn verify(&self, signed: &[u8], now_ms: u64) -> Result<Ticket, TicketError> {
-        let (body, proof) = signed.split_last_chunk::<PROOF_BYTES>().ok_or(TicketError::Forged)?;
+    pub(crate) fn verify(&self, signed: &[u8], now_ms: u64) -> Result<Ticket, Refusal> {
+        let (body, proof) = signed.split_last_chunk::<PROOF_BYTES>().ok_or(Refusal::Ticket)?;
         let body = Some(body).filter(|body| self.secrets.verify(&self.role(), body, proof));
-        let mut ticket: Ticket = body.and_then(|body| wire::decode(body).ok()).ok_or(TicketError::Forged)?;
+        let mut ticket: Ticket = body.and_then(|body| wire::decode(body).ok()).ok_or(Refusal::Ticket)?;
         let age = Duration::from_millis(now_ms.abs_diff(ticket.issued_ms));
         ticket.is_move &= age <= MOVE_LIFETIME;
-        if age <= LIFETIME { Ok(ticket) } else { Err(TicketError::Expired) }
+        if age <= LIFETIME { Ok(ticket) } else { Err(Refusal::Ticket) }
     }
 
     fn role(&self) -> Vec<u8> {
@@ -140,13 +127,13 @@ mod tests {
             Signer { cluster: ClusterUuid(2), ..signer },
             Signer { port: "memcached", ..signer },
         ] {
-            assert_eq!(other.verify(&signed, HOUR_MS).err(), Some(TicketError::Forged));
+            assert_eq!(other.verify(&signed, HOUR_MS).err(), Some(Refusal::Ticket));
         }
         for at in 0..signed.len() {
             let mut altered = signed.clone();
             altered[at] ^= 1;
-            assert_eq!(signer.verify(&altered, HOUR_MS).err(), Some(TicketError::Forged), "byte {at}");
-            assert_eq!(signer.verify(&signed[..at], HOUR_MS).err(), Some(TicketError::Forged), "{at} bytes");
+            assert_eq!(signer.verify(&altered, HOUR_MS).err(), Some(Refusal::Ticket), "byte {at}");
+            assert_eq!(signer.verify(&signed[..at], HOUR_MS).err(), Some(Refusal::Ticket), "{at} bytes");
         }
     }
 
@@ -156,6 +143,6 @@ mod tests {
         let signer = Signer { secrets: &secrets, cluster: ClusterUuid(1), port: "resp" };
         let signed = signer.sign(&ticket()).unwrap();
         let after = |ms| signer.verify(&signed, HOUR_MS + ms).map(|ticket| ticket.is_move);
-        assert_eq!([60_000, 60_001, HOUR_MS + 1].map(after), [Ok(true), Ok(false), Err(TicketError::Expired)]);
+        assert_eq!([60_000, 60_001, HOUR_MS + 1].map(after), [Ok(true), Ok(false), Err(Refusal::Ticket)]);
     }
 }

@@ -33,8 +33,9 @@ pub(crate) const STALLED: &[u8] = b"!7\r\nSTALLED\r\n";
 /// The request was executed, and has no reply. As with [`NOT_PRIMARY`], no command and no script replies with this kind
 /// of error.
 pub(crate) const DONE: &[u8] = b"!4\r\nDONE\r\n";
-/// The request was executed, and its reply exceeds the output limit. Sent only on a connection that clients share.
-pub(crate) const TOO_LARGE: &[u8] = b"!8\r\nTOOLARGE\r\n";
+/// The request's client must be disconnected: the request is in doubt and cannot be resolved, or, on a connection that
+/// clients share, its reply exceeds the output limit.
+pub(crate) const UNANSWERABLE: &[u8] = b"!8\r\nTOOLARGE\r\n";
 /// The client's connection must be closed.
 pub(crate) const ENDED: &[u8] = b"!5\r\nENDED\r\n";
 /// Starts a mark whose remaining bytes go to the client unchanged. An RDB file is sent in such marks, because it is not
@@ -127,8 +128,8 @@ pub(crate) enum Reply {
     Moved,
     /// This request would hold up other clients; it and those after it were not executed.
     Stalled,
-    /// This request was executed, and its client must be disconnected.
-    TooLarge,
+    /// See [`UNANSWERABLE`].
+    Unanswerable,
     /// The client's connection must be closed.
     Ended,
     /// See [`WITHDRAWN`].
@@ -324,7 +325,7 @@ impl Upstream {
             match self.frame {
                 Frame::Mark if self.message == NOT_PRIMARY => break Some(Reply::Moved),
                 Frame::Mark if self.message == STALLED => break Some(Reply::Stalled),
-                Frame::Mark if self.message == TOO_LARGE => break Some(Reply::TooLarge),
+                Frame::Mark if self.message == UNANSWERABLE => break Some(Reply::Unanswerable),
                 Frame::Mark if self.message == ENDED => break Some(Reply::Ended),
                 Frame::Mark if let Some(bytes) = content_of(&self.message, RAW) => to_client.extend_from_slice(bytes),
                 Frame::Mark if let Some(request) = content_of(&self.message, WITHDRAWN) => {

@@ -102,11 +102,6 @@ impl ClientStats for Shared {
             ("keyspace_hits", "Keys that were read and found", keyspace_hits),
             ("keyspace_misses", "Keys that were read and not found", keyspace_misses),
             ("clients_evicted", "Connections closed because clients held too much together", self.registry.evicted()),
-            (
-                "sidecar_sessions_refused",
-                "Connections that a sidecar offered, and that could not continue",
-                self.refused_sessions.load(Ordering::Relaxed),
-            ),
         ];
         let counters = counters.into_iter().chain(self.tls.iter().flat_map(|tls| tls.counters()));
         let counters = counters.map(|(name, help, value)| Sample { name, help, value: SampleValue::Counter(value) });
@@ -126,7 +121,7 @@ impl ClientStats for Shared {
         });
         let gauges = gauges.into_iter().chain(certificate.into_iter().flatten());
         let gauges = gauges.map(|(name, help, value)| Sample { name, help, value: SampleValue::Gauge(value) });
-        counters.chain(gauges).collect()
+        counters.chain([self.refusals.sample()]).chain(gauges).collect()
     }
 
     fn commands(&self) -> Vec<CommandTotals> {

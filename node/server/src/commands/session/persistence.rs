@@ -202,6 +202,7 @@ pub(super) fn section(call: &Call<'_>, lines: &mut Lines) {
         match value {
             SampleValue::Gauge(value) => lines.add(name, value),
             SampleValue::Counter(count) => lines.add(name, count),
+            SampleValue::ByReason(_) => {}
         }
     }
 }

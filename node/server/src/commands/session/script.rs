@@ -180,7 +180,9 @@ impl<'a> ScriptRequest<'a> {
             reply.truncate(start);
             reply.error(&error);
         }
-        if !host.is_abandoned {
+        if host.is_abandoned {
+            host.txn.abandon();
+        } else {
             host.calls.count(thread, reply, start);
         }
         !host.is_abandoned

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use ringmaster_engine::{Fetches, Protocol, ReplyBuf};
+use ringmaster_engine::{Fetches, Protocol, ReplyBuf, RequestName};
 use ringmaster_replica::Ticket;
 use ringmaster_ring::{Database, Seq};
 use ringmaster_runtime::bus::Message;
@@ -140,6 +140,18 @@ pub(crate) struct CurrentRequest {
     pub(super) holds_lanes: bool,
     /// The databases that the current request has flushed.
     pub(crate) flushed: Option<Flush>,
+    /// Set if the current request comes through a sidecar, and may write or is in doubt.
+    pub(crate) name: Option<RequestName>,
+    /// The name that another member's marker has given to the next request.
+    pub(crate) next_name: Option<RequestName>,
+}
+
+impl CurrentRequest {
+    /// Whether a lost member may have executed the request.
+    #[inline]
+    pub(crate) fn is_in_doubt(&self) -> bool {
+        self.name.as_ref().is_some_and(|name| name.in_doubt_since.is_some())
+    }
 }
 
 /// The background operations that a waiting request has started. The request picks up the result when it is retried.

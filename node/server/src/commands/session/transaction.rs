@@ -425,8 +425,13 @@ pub(super) fn exec(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
         return RequestOutcome::Replied;
     }
     let WatchedKeys { is_at_source, is_lost, .. } = call.session.watched;
-    if is_at_source || is_lost || watches_epoch.is_some_and(|watched| watched != epoch) {
-        // The member lost its role, or the cluster has cut over. It is unknown whether a watched key changed meanwhile.
+    let is_lost_elsewhere = call.session.request.name.is_some_and(|name| name.has_lost_watch);
+    // The member lost its role, or the cluster has cut over. It is unknown whether a watched key changed meanwhile.
+    let is_lost = is_at_source || is_lost || is_lost_elsewhere || watches_epoch.is_some_and(|watched| watched != epoch);
+    if is_lost && call.session.request.is_in_doubt() {
+        // A receipt takes precedence.
+        call.session.watched.keys = vec![Watch::lost(transaction.slot.unwrap_or(Slot::FIRST))];
+    } else if is_lost {
         reply.null_array();
         drop(call.session.discard());
         return RequestOutcome::Replied;

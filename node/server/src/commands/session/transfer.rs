@@ -2,19 +2,20 @@
 
 use std::time::Duration;
 
-use ringmaster_engine::{Handler, ParseLimits, ParseStatus, Protocol, ReplyBuf, RequestParser, TxnCommand, lookup};
+use ringmaster_engine::{Handler, Protocol, ReplyBuf, lookup};
 use ringmaster_runtime::feed::Barrier;
 
 use super::{Call, RequestOutcome, Session, is_immediate, queue_command};
 use crate::commands::moment::Moment;
-use crate::commands::proxying::is_repeatable;
+use crate::net::requests::split_requests;
 use crate::proxy::connection_state::ConnectionState;
 use crate::proxy::pinned::SessionTransfer;
 use crate::proxy::sidecar::Ties;
-use crate::proxy::ticket::{Snapshot, Ticket, TicketError};
+use crate::proxy::ticket::{Snapshot, Ticket};
 use crate::routing::scope::is_subscription_command;
 use crate::state::acl::Acl;
 use crate::state::pubsub::Kind;
+use crate::state::refusals::Refusal;
 use crate::state::registry::Names;
 use crate::state::thread::Thread;
 
@@ -82,12 +83,12 @@ impl Session {
     }
 
     /// Logs in as the ticket's user. Only the ticket of a move can stand in for a password or a certificate.
-    pub(crate) fn log_in_by_ticket(&mut self, acl: &Acl, ticket: &Ticket) -> Result<(), TicketError> {
+    pub(crate) fn log_in_by_ticket(&mut self, acl: &Acl, ticket: &Ticket) -> Result<(), Refusal> {
         let state = &ticket.snapshot.state;
         let version = acl.version();
         let Some(name) = state.user() else { return Ok(()) };
         let user = acl.user_by_full_name(name).filter(|user| acl.enabled_user(user.name()).is_some());
-        let user = user.ok_or(TicketError::User)?;
+        let user = user.ok_or(Refusal::User)?;
         let is_proven = ticket.is_move
             || self.identity.has_authenticated() && self.identity.full_user_name() == name
             || state
@@ -95,7 +96,7 @@ impl Session {
                 .and_then(|(name, password)| acl.authenticate(name, password))
                 .is_some_and(|found| found.full_name() == name);
         let credentials = state.credentials().map(|(name, password)| (name.to_vec(), password.to_vec()));
-        is_proven.then(|| self.log_in((user, version), credentials)).ok_or(TicketError::User)
+        is_proven.then(|| self.log_in((user, version), credentials)).ok_or(Refusal::User)
     }
 
     /// Repeats the settings, subscriptions and open transaction of a snapshot. Returns the client's protocol, and the
@@ -104,12 +105,12 @@ impl Session {
         &mut self,
         thread: &Thread,
         snapshot: &Snapshot,
-    ) -> Result<(Protocol, Option<Barrier>), TicketError> {
+    ) -> Result<(Protocol, Option<Barrier>), Refusal> {
         let mut replies = ReplyBuf::new(Protocol::Resp2);
         let mut barrier = None;
         let requests = [snapshot.state.own_requests().wire(), &snapshot.transaction].concat();
         self.peer.is_replaying = true;
-        for args in split_requests(&requests) {
+        for (_, args) in split_requests(&requests) {
             let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
             if snapshot.is_aborted && self.is_queueing() {
                 break;
@@ -135,26 +136,9 @@ impl Session {
         Ok((replies.protocol(), barrier))
     }
 
-    /// Whether executing the complete requests in `input` changes nothing but this session.
-    pub(crate) fn only_reads(&self, input: &[u8]) -> bool {
-        let is_harmless = |request: TxnCommand<'_>| match request.spec.handler {
-            Handler::Session(command) if is_subscription_command(command) => true,
-            // The next primary would confirm writes that were lost with the last one.
-            _ if matches!(request.spec.name, "wait" | "waitaof") => false,
-            _ => is_repeatable(request) && !changes_server(request),
-        };
-        // A write after MULTI counts too, since MULTI may have been refused.
-        let has_queued_write = self.any_queued(|request| !is_harmless(request));
-        split_requests(input).all(|args| {
-            let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
-            let Some(spec) = args.first().and_then(|name| lookup(name)) else { return true };
-            if spec.name == "exec" { !has_queued_write } else { is_harmless(TxnCommand { spec, args: &args }) }
-        })
-    }
-
     /// Executes a request of a snapshot, without routing, counting or logging it.
-    fn repeat(&mut self, thread: &Thread, args: &[&[u8]], reply: &mut ReplyBuf) -> Result<RequestOutcome, TicketError> {
-        let spec = args.first().and_then(|name| lookup(name)).ok_or(TicketError::State)?;
+    fn repeat(&mut self, thread: &Thread, args: &[&[u8]], reply: &mut ReplyBuf) -> Result<RequestOutcome, Refusal> {
+        let spec = args.first().and_then(|name| lookup(name)).ok_or(Refusal::User)?;
         let moment @ Moment { now, wall } = Moment::read();
         reply.clear();
         match spec.handler {
@@ -165,9 +149,9 @@ impl Session {
                 if !is_subscription_command(command) || self.permits(&thread.shared.acl, args) =>
             {
                 let outcome = Call { thread, session: self, spec, args, now, wall }.run(command, reply);
-                if reply.as_bytes().starts_with(b"-") { Err(TicketError::State) } else { Ok(outcome) }
+                if reply.as_bytes().starts_with(b"-") { Err(Refusal::User) } else { Ok(outcome) }
             }
-            _ => Err(TicketError::State),
+            _ => Err(Refusal::User),
         }
     }
 
@@ -215,31 +199,4 @@ impl Session {
         }
         Some(())
     }
-}
-
-/// Whether a request changes users, settings or other clients, although it writes no data.
-fn changes_server(TxnCommand { spec, args }: TxnCommand<'_>) -> bool {
-    let is_any = |words: &[&str]| {
-        words.iter().any(|word| args.get(1).is_some_and(|it| it.eq_ignore_ascii_case(word.as_bytes())))
-    };
-    match spec.name {
-        "client" => is_any(&["kill", "pause", "unblock", "unpause"]),
-        "acl" | "commandlog" | "config" | "latency" | "script" | "slowlog" => {
-            !is_any(&["exists", "get", "getuser", "len", "list", "users", "whoami"])
-        }
-        name => matches!(name, "bgsave" | "debug" | "save" | "shutdown"),
-    }
-}
-
-/// The arguments of each complete request at the start of `bytes`.
-fn split_requests(mut bytes: &[u8]) -> impl Iterator<Item = Vec<Vec<u8>>> {
-    std::iter::from_fn(move || {
-        let mut parser = RequestParser::new();
-        let Ok(ParseStatus::Complete { consumed }) = parser.advance(bytes, &ParseLimits::AUTHENTICATED) else {
-            return None;
-        };
-        let args = parser.args(bytes).map(<[u8]>::to_vec).collect();
-        bytes = bytes.get(consumed..)?;
-        Some(args)
-    })
 }

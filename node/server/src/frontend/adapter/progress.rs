@@ -24,6 +24,8 @@ const UNFINISHED: &str = "TRYAGAIN the request has waited too long, and may have
 const THROTTLED_STEPS: usize = 8;
 /// Large values take time to transfer, so each request byte adds this many nanoseconds to the batch's timeout.
 const TIMEOUT_NS_PER_BYTE: u64 = 50;
+/// How long a batch may wait if it has to outlast a failover.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Adapter {
     /// Waits until each request of the batch has a reply.
@@ -46,7 +48,9 @@ impl Adapter {
             }
             if waits.pending < std::mem::replace(&mut pending_before, waits.pending) {
                 let for_size = Duration::from_nanos(TIMEOUT_NS_PER_BYTE.saturating_mul(self.request_bytes as u64));
-                deadline = moment.now.plus(self.timeout.saturating_add(for_size));
+                let at_least =
+                    if self.outlasts_failover && !self.has_rate_limit { FAILOVER_TIMEOUT } else { Duration::ZERO };
+                deadline = moment.now.plus(self.timeout.max(at_least).saturating_add(for_size));
             } else if moment.now >= deadline {
                 self.fail_unanswered();
                 break Ok(());
@@ -131,7 +135,7 @@ impl Adapter {
                         snapshot.record_lease(ticket);
                         None
                     }
-                    Answer::Close => Some(self.fail(UNKNOWN)),
+                    Answer::Close => Some(self.lose(step.name.is_some(), true)),
                     Answer::Rerun if is_overtaken() => Some(self.fail(NOT_EXECUTED)),
                     Answer::Rerun => {
                         thread.counters.rerun().add(1);
@@ -148,11 +152,11 @@ impl Adapter {
                         }
                     }
                     // Retry only once: this read's oversized reply may be the reason why the connection was closed.
-                    Progress::Lost if step.is_read && !step.was_lost && !is_overtaken() => {
+                    Progress::Lost if step.is_read && step.name.is_none() && !step.was_lost && !is_overtaken() => {
                         step.was_lost = true;
                         Some(State::Queued)
                     }
-                    Progress::Lost => Some(self.fail(UNKNOWN)),
+                    Progress::Lost => Some(self.lose(step.name.is_some(), !proxied.is_given_up())),
                     Progress::InFlight => proxied.take_unsent().next().map(|(_, part)| {
                         self.is_stalled |= part.is_private.get();
                         State::Queued
@@ -192,7 +196,9 @@ impl Adapter {
                     |number: usize| number.checked_sub(1).and_then(|last| arg_ends.get(last).copied()).unwrap_or(0);
                 let arg = |number: usize| arg_bytes.get(start(number)..start(number + 1)).unwrap_or_default();
                 let args: Vec<&[u8]> = step.args.clone().map(arg).collect();
+                self.session.request.name = step.name.as_deref().copied();
                 step.state = self.begin(step.executor, (&args, None), topology.as_deref(), moment);
+                self.session.request.name = None;
                 has_begun |= !matches!(step.state, State::Queued);
                 in_flight += usize::from(matches!(step.state, State::Proxied { .. }));
             }

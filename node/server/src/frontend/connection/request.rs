@@ -9,11 +9,11 @@ use super::waits::alarm_at;
 use super::{ALARM_SLACK, Connection, Front, WaitCommand};
 use crate::commands::moment::Moment;
 use crate::commands::pending::RerunSource;
-use crate::commands::session::{RequestOutcome, RerunKind};
-use crate::commands::{audit, dispatch};
+use crate::commands::session::RequestOutcome;
+use crate::commands::{audit, dispatch, doubt};
 use crate::net::link::OVERLAP;
 use crate::proxy::connection_state::ReplyMode;
-use crate::proxy::upstream::{NOT_PRIMARY, TOO_LARGE};
+use crate::proxy::upstream::{NOT_PRIMARY, UNANSWERABLE};
 use crate::state::flush::PendingFlush;
 use crate::state::thread::Thread;
 
@@ -25,6 +25,9 @@ impl Connection {
     pub(super) fn execute_one(&mut self, len: usize, moment: Moment) -> bool {
         if self.session.peer.needs_proxy() {
             self.announce_move(moment.now);
+        }
+        if self.sidecar.is_some() || self.session.peer.marks_replies {
+            self.name_request(len);
         }
         let Self { thread, session, input, replies, waits_until, .. } = self;
         // A request that has blocked before keeps its first deadline. Any other request gets its full timeout, whatever
@@ -42,11 +45,14 @@ impl Connection {
             [] => None,
             args => Some(dispatch::request(thread, session, (args, located), moment, replies.buf())),
         });
-        let Some(outcome) = outcome else {
+        let Some(mut outcome) = outcome else {
             // An empty line, as when a user presses return in a terminal. It gets no reply.
             input.consume(len);
             return true;
         };
+        if session.request.is_in_doubt() {
+            outcome = doubt::distrust_error(thread, session, outcome, (replies.buf(), mark));
+        }
         if session.peer.is_shared() {
             replace_if_too_large(thread, replies.buf(), mark);
         }
@@ -116,6 +122,7 @@ impl Connection {
                     Some((began, until)) if began == offset => wait.deadline = until,
                     _ => *waits_until = Some((offset, wait.deadline)),
                 }
+                self.sidecar.iter().for_each(|sidecar| sidecar.record_wait(input));
                 self.alarm = wait.deadline.map(|deadline| alarm_at(deadline, moment.now));
                 self.front = Front::Blocked { len, wait };
                 return false;
@@ -154,10 +161,7 @@ impl Connection {
             RequestOutcome::Replied if replies.mark() == mark => {}
             RequestOutcome::Replied | RequestOutcome::Close => replies.hold_for_order(mark),
             RequestOutcome::Gated { ticket, after, rerun } => {
-                let source = rerun.map(|kind| match kind {
-                    RerunKind::Request => RerunSource::Request { offset: input.offset(), db },
-                    RerunKind::Transaction(transaction) => RerunSource::Transaction { transaction, db },
-                });
+                let source = rerun.map(|kind| RerunSource::new(kind, db, session));
                 replies.hold_for_gate(mark, (ticket, after), source, since);
             }
         }
@@ -173,7 +177,7 @@ fn replace_if_too_large(thread: &Thread, replies: &mut ReplyBuf, mark: usize) {
     if replies.bytes_from(mark) > thread.limits().replies.hard_bytes() {
         thread.counters.slow_readers().add(1);
         replies.truncate(mark);
-        replies.raw(TOO_LARGE);
+        replies.raw(UNANSWERABLE);
     }
 }
 

@@ -7,9 +7,10 @@ use ringmaster_engine::{Flags, Handler, ParseStatus, ReplyBuf, RequestParser, lo
 use super::request::with_args;
 use super::{Connection, Front, limits};
 use crate::commands::data::execute_data;
+use crate::commands::doubt;
 use crate::commands::moment::Moment;
 use crate::commands::pending::{HoldStatus, RerunSource};
-use crate::commands::session::{Call, RequestOutcome, Session, execute_transaction};
+use crate::commands::session::{Call, RequestOutcome, RerunKind, Session, execute_transaction};
 use crate::state::thread::Thread;
 
 /// The outcome of executing a request again.
@@ -17,6 +18,7 @@ enum Rerun {
     Done,
     Parked,
     Elsewhere,
+    Unanswerable,
 }
 
 impl Connection {
@@ -31,8 +33,10 @@ impl Connection {
                 HoldStatus::NoneHeld | HoldStatus::Waiting(..) | HoldStatus::Remote => {
                     return ControlFlow::Continue(status);
                 }
-                HoldStatus::Lost => {
+                HoldStatus::Lost { is_given_up: false } if self.sidecar.is_some() => {}
+                HoldStatus::Lost { .. } => {
                     counters.unanswerable().add(1);
+                    self.replies.discard_held();
                     self.ending = true;
                     // A member that forwards for this client must not be told that the rest was not executed.
                     self.session.peer.marks_replies = false;
@@ -41,6 +45,9 @@ impl Connection {
                 HoldStatus::Void(ref source) => match self.execute_again(source, moment) {
                     Rerun::Done => continue,
                     Rerun::Parked => return ControlFlow::Continue(status),
+                    Rerun::Unanswerable => return ControlFlow::Break(()),
+                    // Without its original offset, a write would lose its name.
+                    Rerun::Elsewhere if self.replies.holds_named() && self.first_held_sent_offset().is_none() => {}
                     Rerun::Elsewhere => {
                         // The other member can execute this request and the following ones, if none of them has changed
                         // anything here.
@@ -55,6 +62,9 @@ impl Connection {
                 },
                 HoldStatus::Unanswerable => {}
             }
+            if self.abandon() {
+                return ControlFlow::Continue(HoldStatus::NoneHeld);
+            }
             self.thread.counters.unanswerable().add(1);
             return ControlFlow::Break(());
         }
@@ -68,20 +78,22 @@ impl Connection {
             return Rerun::Elsewhere;
         }
         let mut reply = ReplyBuf::new(replies.buf().protocol());
-        let (RerunSource::Request { db, .. } | RerunSource::Transaction { db, .. }) = source;
-        let current_db = std::mem::replace(&mut session.db, *db);
+        let current_db = std::mem::replace(&mut session.db, source.db);
+        let current_name = std::mem::replace(&mut session.request.name, source.name.as_deref().copied());
         session.request.is_rerun = true;
-        let outcome = match source {
-            RerunSource::Request { offset, .. } => {
-                let bytes = input.kept_from(*offset).unwrap_or_default();
+        let mut outcome = match &source.kind {
+            RerunKind::Request => {
+                let bytes = replies.first_held_offset().and_then(|offset| input.kept_from(offset)).unwrap_or_default();
                 request_again(thread, session, bytes, moment, &mut reply)
             }
-            RerunSource::Transaction { transaction, .. } => {
+            RerunKind::Transaction(transaction) => {
                 Some(execute_transaction(thread, session, transaction, false, moment, &mut reply))
             }
         };
-        session.db = current_db;
-        session.request.is_rerun = false;
+        if session.request.is_in_doubt() {
+            outcome = outcome.map(|outcome| doubt::distrust_error(thread, session, outcome, (&mut reply, 0)));
+        }
+        (session.db, session.request.name, session.request.is_rerun) = (current_db, current_name, false);
         match outcome {
             Some(RequestOutcome::Parked) => return Rerun::Parked,
             Some(RequestOutcome::Forward(_)) => return Rerun::Elsewhere,
@@ -91,6 +103,7 @@ impl Connection {
             Some(RequestOutcome::Replied | RequestOutcome::Confirmed(_)) => {
                 replies.replace_front(reply.as_bytes(), None)
             }
+            Some(RequestOutcome::Close) if reply.is_empty() => return Rerun::Unanswerable,
             // Another member is the primary now, and this reply reports that to the forwarding member.
             Some(RequestOutcome::Close) => {
                 replies.replace_front(reply.as_bytes(), None);

@@ -2,16 +2,20 @@
 
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
+use std::task::{Context, Waker};
 
 use ringmaster_sidecar::frames::Greeting;
 
 use super::{Connection, Front, limits};
 use crate::commands::blocked::BlockedRequest;
+use crate::commands::doubt;
 use crate::frontend::sidecar::{self, Port, Start};
-use crate::net::requests::Requests;
-use crate::proxy::sidecar::{Handover, take_unexecuted};
-use crate::proxy::ticket::TicketError;
+use crate::net::requests::{Requests, split_requests};
+use crate::proxy::pinned::time_left::end_of_wait;
+use crate::proxy::sidecar::{Handover, Sidecar, take_unexecuted};
+use crate::proxy::ticket::Snapshot;
 use crate::proxy::upstream::{WITHDRAW, WITHDRAWN, mark_with};
+use crate::state::refusals::Refusal;
 
 impl Connection {
     pub(super) fn continue_as_link(self: Box<Self>, greeting: Greeting) {
@@ -20,12 +24,13 @@ impl Connection {
     }
 
     /// Serves the session of a sidecar's link.
-    pub(in crate::frontend) async fn serve_sidecar(start: Start) -> Result<(), TicketError> {
+    pub(in crate::frontend) async fn serve_sidecar(start: Start) -> Result<(), Refusal> {
         let Start { thread, stream, registration, sidecar, address, ticket, input, doubtful_bytes } = start;
         // A cluster client would bypass its sidecar. So it is shown one node, and served as at the proxy port.
         let is_cluster_client =
             thread.config.cluster_mode && !registration.client.at_proxy_port.swap(true, Ordering::Relaxed);
-        let mut connection = Box::new(Self { sidecar: Some(sidecar), ..Self::new(thread, stream, registration) });
+        let mut connection =
+            Box::new(Self { sidecar: Some(Rc::clone(&sidecar)), ..Self::new(thread, stream, registration) });
         let Self { thread, session, replies, .. } = &mut *connection;
         session.one_node = is_cluster_client.then(|| Box::new(address));
         if let Some(ticket) = ticket {
@@ -34,12 +39,83 @@ impl Connection {
             replies.buf().set_protocol(protocol);
             barrier.into_iter().for_each(|barrier| replies.hold_for_barrier(0, barrier));
         }
-        if !session.only_reads(input.get(..doubtful_bytes).unwrap_or_default()) {
-            return Err(TicketError::WriteInDoubt);
+        let doubtful = input.get(..doubtful_bytes).unwrap_or_default();
+        doubt::last_write(session, doubtful)?.map(|offset| sidecar.doubt_through(offset)).transpose()?;
+        if let Some((naming, (_, args))) = sidecar.naming.as_ref().zip(split_requests(doubtful).next()) {
+            let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
+            connection.waits_until = end_of_wait(&args, naming.sent_at).map(|until| (0, Some(until)));
         }
         connection.input.read_buffer().extend(input);
         connection.run().await;
         Ok(())
+    }
+
+    /// Gives the current request, of `len` bytes, its name. Only a sidecar or another member can name one.
+    pub(super) fn name_request(&mut self, len: usize) {
+        let is_queueing = self.session.is_queueing();
+        let request = &mut self.session.request;
+        if let Some(sidecar) = &self.sidecar {
+            request.name = sidecar.name_request(&self.input, len);
+        } else if let Some(name) = request.next_name.take() {
+            (request.name, self.named_offset) = (Some(name), self.input.offset());
+        } else if self.named_offset != self.input.offset() && !is_queueing {
+            request.name = None;
+        }
+    }
+
+    /// Whether replies must wait for those that are held, because no `Ack` could follow them: a ticket is due, and only
+    /// the state after all executed requests is known. Without this, a crash would close a connection that has the
+    /// replies to `MULTI` and its commands, but not yet the one to `EXEC`.
+    #[inline]
+    pub(super) fn withholds_replies(&self) -> bool {
+        self.awaits_ticket() && self.replies.held_count() > 0
+    }
+
+    fn awaits_ticket(&self) -> bool {
+        let is_changed = |sidecar: &Sidecar| self.session.is_changed || sidecar.is_changed();
+        self.sidecar.as_ref().is_some_and(|sidecar| is_changed(sidecar) && sidecar.names_requests())
+    }
+
+    /// Sends the replies that were withheld. Returns false if they must still wait. No request may start then, or the
+    /// replies of a busy connection would wait for ever.
+    pub(super) fn send_withheld(&mut self) -> bool {
+        if self.replies.writable_bytes() == 0 || !self.awaits_ticket() {
+            return true;
+        }
+        let may_send = self.replies.held_count() == 0;
+        if may_send {
+            // The connection polls again before it waits, and then finds any error.
+            drop(self.poll_write(&mut Context::from_waker(Waker::noop())));
+            self.checkpoint();
+        }
+        may_send
+    }
+
+    /// Leaves the requests without a reply to the sidecar, which offers them again. Returns false if there is none.
+    pub(super) fn abandon(&mut self) -> bool {
+        let Some(sidecar) = &self.sidecar else { return false };
+        sidecar.abandon();
+        sidecar.mark_changed_if(self.session.is_changed);
+        if self.withholds_replies() {
+            self.replies.discard_writable();
+        } else {
+            self.abandoned_at = self.first_held_sent_offset();
+        }
+        self.replies.discard_held();
+        (self.front, self.ending) = (Front::Free, true);
+        true
+    }
+
+    pub(super) fn first_held_sent_offset(&self) -> Option<u64> {
+        self.input.sent_offset(self.replies.first_held_offset()?)
+    }
+
+    pub(super) fn acknowledge_before_abandoned(&self) {
+        if let Some((sidecar, offset)) =
+            self.sidecar.as_ref().zip(self.abandoned_at).filter(|_| self.replies.is_drained())
+        {
+            sidecar.checkpoint(offset, 0, None::<fn() -> Option<Snapshot>>);
+        }
     }
 
     /// Call this after writing replies.
@@ -66,7 +142,8 @@ impl Connection {
     pub(super) fn must_stop(&self) -> bool {
         let is_next = matches!(self.front, Front::Free) && matches!(self.input.request(), Ok(Some(_)));
         let executed = is_next.then(|| self.input.consumed());
-        self.sidecar.as_ref().is_some_and(|sidecar| sidecar.must_stop(Some(self.session.ties()), executed))
+        let offset = self.input.sent_offset(self.input.offset());
+        self.sidecar.as_ref().is_some_and(|sidecar| sidecar.must_stop(offset, Some(self.session.ties()), executed))
     }
 
     pub(super) fn is_moving(&self) -> bool {

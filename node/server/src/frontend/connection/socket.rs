@@ -18,7 +18,7 @@ impl Connection {
         if self.client().should_close() {
             return Poll::Ready(Event::Closed);
         }
-        let has_room = match self.poll_write(cx) {
+        let has_room = match if self.withholds_replies() { Ok(false) } else { self.poll_write(cx) } {
             Ok(wrote) => wrote,
             Err(_) if self.session.peer.is_forwarded => return Poll::Ready(Event::Closed),
             // A client may close its connection without reading the replies. Its requests are still executed.
@@ -106,7 +106,7 @@ impl Connection {
     }
 
     /// Writes released replies until the socket is full. Returns whether anything was written.
-    fn poll_write(&mut self, cx: &mut Context<'_>) -> std::io::Result<bool> {
+    pub(super) fn poll_write(&mut self, cx: &mut Context<'_>) -> std::io::Result<bool> {
         let mut wrote = false;
         while self.replies.writable_bytes() > 0 {
             let written = self.replies.poll_write(cx, &mut self.stream);

@@ -15,7 +15,7 @@ use crate::commands::counting::count_end_of_wait;
 use crate::commands::logging::log_end_of_wait;
 use crate::commands::moment::Moment;
 use crate::commands::pending::{HoldStatus, RerunSource};
-use crate::commands::session::{RequestOutcome, replicas_with_write};
+use crate::commands::session::{RequestOutcome, RerunKind, replicas_with_write};
 use crate::routing;
 use crate::state::wake::WaitCondition;
 
@@ -81,8 +81,7 @@ impl Connection {
                 let len = if wrote { len } else { self.replace_with_resolved(len, &wait) };
                 self.replies.buf().raw(if silent { &[] } else { &reply });
                 let ticket = wait.ticket.wrote(wrote);
-                let source =
-                    (!wrote).then(|| RerunSource::Request { offset: self.input.offset(), db: self.session.db });
+                let source = (!wrote).then(|| RerunSource::new(RerunKind::Request, self.session.db, &self.session));
                 self.replies.hold_for_gate(mark, (ticket, after), source, moment.now);
                 if wrote {
                     self.session.last_write = Some((ticket, after));
@@ -227,7 +226,7 @@ impl Connection {
             HoldStatus::Void(_) => WaitCondition::Changed,
             _ if parked => WaitCondition::Changed,
             HoldStatus::Waiting(ticket, after) => WaitCondition::Answered(ticket, after),
-            HoldStatus::NoneHeld | HoldStatus::Unanswerable | HoldStatus::Remote | HoldStatus::Lost => {
+            HoldStatus::NoneHeld | HoldStatus::Unanswerable | HoldStatus::Remote | HoldStatus::Lost { .. } => {
                 self.waits = false;
                 self.waiter.stop();
                 let is_waiting = self.front.is_waiting() || matches!(status, HoldStatus::Remote);

@@ -22,6 +22,7 @@ impl Connection {
             _ if !is_authenticated && header.needs_authentication() => Status::AuthFailure.into(),
             Request::Keyed { command, line, data } => {
                 let located = ahead.locate(key);
+                self.name_request(command, start);
                 let command = command.as_bytes();
                 let line = line.as_bytes();
                 let step = match data {

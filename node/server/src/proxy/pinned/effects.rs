@@ -5,7 +5,7 @@
 
 use std::sync::atomic::Ordering;
 
-use ringmaster_engine::{CommandSpec, Flags, Protocol, lookup};
+use ringmaster_engine::{CommandSpec, Flags, Protocol, RequestName, lookup};
 use ringmaster_replica::Mono;
 use ringmaster_runtime::env::boot_now;
 
@@ -24,6 +24,7 @@ pub(super) struct Request {
     pub(super) effect: Effect,
     /// `CLIENT REPLY` suppresses the reply to this request.
     pub(super) is_silent: bool,
+    pub(super) name: Option<Box<RequestName>>,
 }
 
 /// A request's effect on later requests, once it is answered.
@@ -72,7 +73,8 @@ impl PinnedConnection {
                             if self.mode != ReplyMode::Off || matches!(effect, Effect::Resets) {
                                 self.mode = ReplyMode::On;
                             }
-                            self.sent.push_back(Request { offset: self.input.offset(), len, effect, is_silent });
+                            let name = self.name_request(len).map(Box::new);
+                            self.sent.push_back(Request { offset: self.input.offset(), len, effect, is_silent, name });
                         }
                     }
                     self.input.consume(len);

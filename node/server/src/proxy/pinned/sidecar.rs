@@ -5,6 +5,8 @@
 
 use std::rc::Rc;
 
+use ringmaster_engine::RequestName;
+
 use super::PinnedConnection;
 use super::effects::{Effect, Request};
 use crate::proxy::connection_state::{LEAVING, ReplyMode};
@@ -61,14 +63,21 @@ impl PinnedConnection {
         self.sidecar.as_ref().is_some_and(|with| with.sidecar.has_handed_over())
     }
 
-    /// The outcome of the unanswered requests is unknown. If they only read, another member may execute them again.
+    /// The name of the input's current request, of `len` bytes.
+    pub(super) fn name_request(&self, len: usize) -> Option<RequestName> {
+        self.sidecar.as_ref()?.sidecar.name_request(&self.input, len)
+    }
+
+    /// The outcome of the unanswered requests is unknown, so the sidecar has to offer them again.
     pub(super) fn abandon(&self) {
         self.sidecar.iter().for_each(|with| with.sidecar.abandon());
     }
 
     pub(super) fn checkpoint(&self) {
-        let Some(with) = self.sidecar.as_ref().filter(|_| self.temporary.is_none()) else { return };
-        if self.upstream.as_ref().is_some_and(Upstream::is_greeted) || !self.state.is_subscribed() {
+        // In a temporary forwarding, the session issues the tickets. Only messages need an `Ack` meanwhile.
+        let is_pinned = self.temporary.is_none();
+        let Some(with) = self.sidecar.as_ref().filter(|_| is_pinned || self.unanswered() > 0) else { return };
+        if is_pinned && (self.upstream.as_ref().is_some_and(Upstream::is_greeted) || !self.state.is_subscribed()) {
             with.sidecar.release_former();
         }
         let is_unknown =
@@ -77,7 +86,7 @@ impl PinnedConnection {
         if let Some(offset) = self.input.sent_offset(answered).filter(|_| self.is_between_replies() && !is_unknown) {
             let queued_bytes = self.sent.front().map_or(0, |first| answered.saturating_sub(first.offset));
             let transaction_bytes = self.begun.wire().len() + usize::try_from(queued_bytes).unwrap_or_default();
-            with.sidecar.checkpoint(offset, transaction_bytes, Some(|| self.snapshot()));
+            with.sidecar.checkpoint(offset, transaction_bytes, is_pinned.then_some(|| self.snapshot()));
         }
     }
 
@@ -96,11 +105,12 @@ impl PinnedConnection {
     /// Makes the blocked request unexecuted input again. `resolved` is its new form, unless it is empty.
     pub(super) fn take_back(&mut self, resolved: &[u8]) {
         let request = self.sent.pop_back().filter(|_| self.sent.is_empty() && !self.is_input_closed);
-        let Some(Request { offset, len, effect: Effect::Waits(until), is_silent }) = request else {
+        let Some(Request { offset, len, effect: Effect::Waits(until), is_silent, .. }) = request else {
             return self.end_with_replies();
         };
         self.unsent = 0;
         self.input.rewind(offset);
+        self.sidecar.iter().for_each(|with| with.sidecar.record_wait(&self.input));
         if !resolved.is_empty() {
             self.input.replace(len, resolved);
         }
@@ -135,12 +145,17 @@ impl PinnedConnection {
 
     fn must_stop(&self) -> bool {
         let Some(WithSidecar { sidecar, .. }) = &self.sidecar else { return false };
+        let offset = self.input.sent_offset(self.input.offset());
         if self.temporary.is_some() {
             // The session is the caller's, which has decided to start this request.
-            return sidecar.must_stop(None, None);
+            return sidecar.must_stop(offset, None, None);
         }
         let ties = Ties { is_watching: self.watches, is_subscribed: self.state.is_subscribed() };
-        sidecar.must_stop(Some(ties), matches!(self.input.request(), Ok(Some(_))).then(|| self.input.consumed()))
+        sidecar.must_stop(
+            offset,
+            Some(ties),
+            matches!(self.input.request(), Ok(Some(_))).then(|| self.input.consumed()),
+        )
     }
 
     fn is_between_replies(&self) -> bool {

@@ -26,7 +26,7 @@ impl Unit {
 }
 
 /// The deadline of a request that blocks now. `None` if it does not block, or blocks forever.
-pub(super) fn end_of_wait(args: &[&[u8]], now: Mono) -> Option<Mono> {
+pub(crate) fn end_of_wait(args: &[&[u8]], now: Mono) -> Option<Mono> {
     let (index, unit) = timeout_of(args)?;
     let timeout: f64 = std::str::from_utf8(args.get(index)?).ok()?.parse().ok()?;
     let seconds = if let Unit::Seconds = unit { timeout } else { timeout / 1_000.0 };

@@ -51,7 +51,9 @@ impl Session {
     /// How EXEC is sent to the primaries. `None` if its reply is already known.
     pub(in crate::commands) fn exec_transport(&self, thread: &Thread) -> Option<Transport> {
         let transaction = self.transaction.as_ref()?;
-        if transaction.refused || self.proxy_error(thread, transaction).is_some() || self.has_lost_watch() {
+        let may_have_receipt = self.request.is_in_doubt() && !transaction.crosses_slots && transaction.db.is_none();
+        let is_null = self.has_lost_watch() && !may_have_receipt;
+        if transaction.refused || self.proxy_error(thread, transaction).is_some() || is_null {
             return None;
         }
         let args = transaction.args();
@@ -62,7 +64,8 @@ impl Session {
             return Some(Transport::Pooled(parts, join));
         }
         let slot = transaction.slot.or(watched).or(self.db.slot()).unwrap_or(Slot::FIRST);
-        if watched.is_some() || commands.iter().any(|command| command.spec.name == "select") {
+        if !self.has_lost_watch() && (watched.is_some() || commands.iter().any(|command| command.spec.name == "select"))
+        {
             return Some(Transport::Pinned(slot));
         }
         Some(transaction.pooled(slot, &commands))
