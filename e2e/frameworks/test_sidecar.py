@@ -63,7 +63,8 @@ class Sidecar:
         metrics = self.metrics()
         print(metrics)
         assert metrics["moves_total"] > 0
-        assert not any(metrics[name] for name in ("plain_connections", "resumptions_total", "connections_lost_total"))
+        disturbances = ("plain_connections", "resumptions_total", "connections_lost_total")
+        assert not any(count for name, count in metrics.items() if name.startswith(disturbances))
 
     def end(self):
         self.process.kill()

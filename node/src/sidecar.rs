@@ -13,8 +13,8 @@ use axum::Router;
 use axum::routing::get;
 use clap::Parser;
 use ringmaster_runtime::log::LogFormat;
-use ringmaster_runtime::stats::{Sample, SampleValue, gauge};
-use ringmaster_sidecar::{Counters, Target};
+use ringmaster_runtime::stats::{Sample, SampleValue, by_reason, gauge};
+use ringmaster_sidecar::{Counters, Loss, Target};
 use ringmaster_tls::ClientFiles;
 use rustls::ClientConfig;
 use tokio::net::TcpListener;
@@ -176,7 +176,7 @@ fn samples(Counters { accepted, open, plain, moved, resumed, lost, unreachable, 
         counter("connections_accepted", "Connections that the application has opened", accepted),
         counter("moves", "Connections moved to another member in planned work", moved),
         counter("resumptions", "Connections offered to another member after theirs was lost", resumed),
-        counter("connections_lost", "Connections closed because their member was lost", lost),
+        by_reason("connections_lost", "Connections closed because their member was lost", &Loss::ALL, lost),
         counter("connections_unserved", "Connections closed because no member accepted them in time", unreachable),
     ]
 }

@@ -30,7 +30,7 @@ use crate::link::{Link, poll_read};
 use crate::memory::{SMALL_BYTES, Share};
 use crate::output::Output;
 use crate::session::{Handover, Session};
-use crate::{DIAL_TIMEOUT, Relay, increment};
+use crate::{DIAL_TIMEOUT, Loss, Relay, increment};
 
 /// How long an idle connection that has lost its member waits for another one.
 const IDLE_DIAL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -124,10 +124,10 @@ pub(crate) async fn run(relay: &Relay, application: TcpStream, link: Link) -> io
             Outcome::Ended => break,
             Outcome::HandedOver(handover) => connection.switch(handover),
             Outcome::Lost => Box::pin(connection.resume()).await,
-            Outcome::InputLost => false,
+            Outcome::InputLost => Err(Loss::Moving),
         };
-        if !continues {
-            increment(&relay.counters.lost);
+        if let Err(loss) = continues {
+            relay.counters.lost.get(loss as usize).into_iter().for_each(increment);
             break;
         }
     }
@@ -138,12 +138,15 @@ pub(crate) async fn run(relay: &Relay, application: TcpStream, link: Link) -> io
 impl Connection<'_> {
     /// Starts the session on a new link.
     fn begin(&mut self, doubtful: &[u8]) {
-        self.session.restart();
         (self.began, self.is_behind) = (Instant::now(), false);
         let has_former = self.former.as_ref().is_some_and(|former| former.is_carrying);
         let begin = Begin { doubtful_bytes: doubtful.len(), has_former, ticket: &self.session.ticket };
+        self.link.send(Kind::Identity, &self.session.position.identity().payload());
         self.link.send(Kind::Begin, &begin.payload());
-        send_input(&mut self.link, &mut self.session, doubtful);
+        if !doubtful.is_empty() {
+            self.session.keep(doubtful);
+            self.link.send(Kind::Data, doubtful);
+        }
     }
 
     async fn transfer(&mut self) -> Outcome {
@@ -305,29 +308,32 @@ impl Connection<'_> {
         false
     }
 
-    /// Continues at the next member after a `Handover`, and returns whether it could.
-    fn switch(&mut self, handover: Handover) -> bool {
+    /// Continues at the next member after a `Handover`.
+    fn switch(&mut self, handover: Handover) -> Result<(), Loss> {
         // A member hands over only after `Ready`.
-        let Next::Open(next, _room) = std::mem::replace(&mut self.next, Next::None) else { return false };
+        let Next::Open(next, _room) = std::mem::replace(&mut self.next, Next::None) else { return Err(Loss::Moving) };
         let mut link = std::mem::replace(&mut self.link, next);
         link.send(Kind::Stop, &[]);
         self.former = Some(Former { link, _room, handover, is_carrying: true, silence: Box::pin(sleep(DIAL_TIMEOUT)) });
+        self.session.restart(false);
         self.begin(&[]);
         self.offers = 0;
         increment(&self.relay.counters.moved);
-        true
+        Ok(())
     }
 
-    /// Offers the session to another member after its link was lost, and returns whether it could.
-    async fn resume(&mut self) -> bool {
+    /// Offers the session to another member after its link was lost.
+    async fn resume(&mut self) -> Result<(), Loss> {
         self.link.abort();
-        let is_whole = self.link.is_between_frames() && !self.is_behind;
-        let Some(unanswered) = self.session.take_unanswered().filter(|_| is_whole) else { return false };
+        if !self.link.is_between_frames() || self.is_behind {
+            return Err(Loss::PartialReply);
+        }
+        let unanswered = self.session.take_unanswered()?;
         let is_suspect =
             !unanswered.is_empty() && !self.session.has_answered_any() && self.began.elapsed() < INNOCENT_AFTER;
         self.offers = if is_suspect { self.offers + 1 } else { u32::from(!unanswered.is_empty()) };
         if self.offers > OFFERS_MAX {
-            return false;
+            return Err(Loss::Repeated);
         }
         self.next = Next::None;
         let greeting = Greeting { purpose: Purpose::Serve, address: self.address };
@@ -340,14 +346,14 @@ impl Connection<'_> {
             link = redial(relay, greeting, is_idle, &mut input) => link,
             never = written => never,
         };
-        let Some(link) = link else { return false };
-        self.link = link;
+        self.link = link.ok_or(Loss::NoMember)?;
         if let Some(former) = &mut self.former {
             former.is_carrying = false;
         }
+        self.session.restart(true);
         self.begin(&unanswered);
         increment(&self.relay.counters.resumed);
-        true
+        Ok(())
     }
 
     async fn close(self) {
@@ -393,7 +399,9 @@ async fn redial(relay: &Relay, greeting: Greeting, is_idle: bool, input: &mut Re
 
 fn send_input(link: &mut Link, session: &mut Session, bytes: &[u8]) {
     if !bytes.is_empty() {
-        session.record_input(bytes);
+        if let Some(answered) = session.record_input(bytes) {
+            link.send(Kind::Ack, &answered.to_be_bytes());
+        }
         link.send(Kind::Data, bytes);
     }
 }

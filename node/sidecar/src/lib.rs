@@ -11,6 +11,7 @@ mod link;
 mod members;
 mod memory;
 mod output;
+mod position;
 mod session;
 #[cfg(test)]
 mod tests;
@@ -63,12 +64,31 @@ pub struct Counters {
     pub moved: AtomicU64,
     /// Connections that lost their member, and were offered to another one.
     pub resumed: AtomicU64,
-    /// Connections that were closed because their member was lost.
-    pub lost: AtomicU64,
+    /// Connections that were closed because their member was lost, for each of [`Loss::ALL`].
+    pub lost: [AtomicU64; Loss::ALL.len()],
     /// Connections that were closed because no member accepted a link in time.
     pub unreachable: AtomicU64,
     /// What the connections hold in their buffers.
     pub held_bytes: AtomicUsize,
+}
+
+/// Why a connection whose member was lost is not offered to another one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Loss {
+    /// The application has a part of the replies that no `Ack` covers.
+    PartialReply,
+    /// The unanswered input or the ticket was too large.
+    NotKept,
+    /// Several links in a row have ended soon after they got the same input.
+    Repeated,
+    NoMember,
+    /// The member was lost while it handed the connection over.
+    Moving,
+}
+
+impl Loss {
+    /// The value of a metric's label for each variant, in order.
+    pub const ALL: [&str; 5] = ["partial_reply", "not_kept", "repeated", "no_member", "moving"];
 }
 
 /// Listens with room for a whole pool of connections that open at once.

@@ -2,8 +2,10 @@
 
 use std::collections::VecDeque;
 
+use crate::Loss;
 use crate::frames::{self, DOUBTFUL_BYTES_MAX, InvalidFrame, Kind, TICKET_BYTES_MAX};
 use crate::link::IDLE_BYTES_MAX;
+use crate::position::Position;
 
 #[derive(Default)]
 pub(crate) struct Session {
@@ -17,6 +19,7 @@ pub(crate) struct Session {
     /// How much input was sent on this link, and how much of it is answered.
     sent: u64,
     answered: u64,
+    pub(crate) position: Position,
     /// The end of the input. It covers all that is unanswered, unless that was too much.
     kept: VecDeque<u8>,
     /// Output has arrived since the last `Ack`.
@@ -38,9 +41,10 @@ pub(crate) struct Handover {
 }
 
 impl Session {
-    /// Forgets all that belongs to the last link.
-    pub(crate) fn restart(&mut self) {
-        *self = Self { ticket: std::mem::take(&mut self.ticket), listens: self.listens, ..Self::default() };
+    /// Forgets all that belongs to the last link. After a handover, nothing that the member got is in doubt.
+    pub(crate) fn restart(&mut self, was_lost: bool) {
+        let position = if was_lost { self.position.after_loss(self.sent, self.answered) } else { Position::default() };
+        *self = Self { ticket: std::mem::take(&mut self.ticket), listens: self.listens, position, ..Self::default() };
     }
 
     pub(crate) fn held_bytes(&self) -> usize {
@@ -65,8 +69,15 @@ impl Session {
         self.kept = VecDeque::new();
     }
 
-    /// Records input that is sent to the member.
-    pub(crate) fn record_input(&mut self, bytes: &[u8]) {
+    /// Records new input that is sent to the member. Returns an `Ack` to send ahead of it.
+    pub(crate) fn record_input(&mut self, bytes: &[u8]) -> Option<u64> {
+        let answered = self.position.record_input(self.sent, self.answered);
+        self.keep(bytes);
+        answered
+    }
+
+    /// Like [`Self::record_input`], for input that an earlier link has carried too.
+    pub(crate) fn keep(&mut self, bytes: &[u8]) {
         self.sent += bytes.len() as u64;
         let excess = (self.kept.len() + bytes.len()).saturating_sub(DOUBTFUL_BYTES_MAX);
         self.kept.drain(..excess.min(self.kept.len()));
@@ -86,6 +97,7 @@ impl Session {
             Kind::Ack => self.acknowledge(frames::number(payload)?)?,
             Kind::Ticket => self.next_ticket = Some(payload.to_vec()),
             Kind::Listens => self.listens = payload == [1],
+            Kind::Receipts => self.position.receipts_from = Some(frames::number(payload)?),
             Kind::Move => self.should_move = true,
             Kind::Release => self.should_release = true,
             Kind::End => self.has_ended = true,
@@ -99,11 +111,13 @@ impl Session {
         self.answered > 0
     }
 
-    /// The input that another member would have to answer. `None` if some of it is no longer kept, or the ticket, or
-    /// if the application has a part of its replies.
-    pub(crate) fn take_unanswered(&mut self) -> Option<Vec<u8>> {
-        (self.has_all_unanswered() && !self.lacks_ticket && !self.is_amid_reply)
-            .then(|| std::mem::take(&mut self.kept).into())
+    /// The input that another member would have to answer.
+    pub(crate) fn take_unanswered(&mut self) -> Result<Vec<u8>, Loss> {
+        if self.is_amid_reply {
+            return Err(Loss::PartialReply);
+        }
+        let is_kept = self.has_all_unanswered() && !self.lacks_ticket;
+        is_kept.then(|| std::mem::take(&mut self.kept).into()).ok_or(Loss::NotKept)
     }
 
     fn acknowledge(&mut self, answered: u64) -> Result<(), InvalidFrame> {
@@ -115,6 +129,7 @@ impl Session {
         if let Some(ticket) = self.next_ticket.take() {
             (self.lacks_ticket, self.ticket) = (ticket.is_empty(), ticket);
         }
+        self.position.record_ack(answered);
         (self.answered, self.is_amid_reply) = (answered, false);
         Ok(())
     }
@@ -140,9 +155,9 @@ mod tests {
 
     fn after(input: &[u8], frames: &[(Kind, &[u8])]) -> (Option<Vec<u8>>, Vec<u8>) {
         let mut session = Session::default();
-        input.chunks(frames::CHUNK_BYTES_MAX).for_each(|chunk| session.record_input(chunk));
+        input.chunks(frames::CHUNK_BYTES_MAX).for_each(|chunk| session.keep(chunk));
         frames.iter().for_each(|(kind, payload)| session.receive(*kind, payload, &mut Vec::new()).unwrap());
-        (session.take_unanswered(), session.ticket)
+        (session.take_unanswered().ok(), session.ticket)
     }
 
     #[test]

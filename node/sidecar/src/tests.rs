@@ -114,7 +114,7 @@ async fn a_crash_ends_a_pipeline_whose_replies_are_not_read_yet() {
     drop(link);
     drop(soon(application.write_all(&replies)).await);
     drop(soon(application.read_to_end(&mut Vec::new())).await);
-    assert_eq!(site.counters.lost.load(Ordering::Relaxed), 1);
+    assert_eq!(site.counters.lost[Loss::PartialReply as usize].load(Ordering::Relaxed), 1);
 }
 
 #[tokio::test]

@@ -12,7 +12,7 @@ use super::sidecar_moves::{ONE_SERVER, Site, ask_all};
 use crate::support::cluster::{Member, Shape};
 
 #[test]
-fn idle_and_reading_connections_continue_and_a_write_in_doubt_is_closed() {
+fn idle_reading_and_blocked_connections_continue() {
     // The lost member is the primary, a replica, or the primary behind the connections' replica.
     for (first, lost) in [(1, 1), (2, 2), (2, 1)] {
         let mut site = Site::new(Shape { long_timeouts: false, ..ONE_SERVER }, Member::port);
@@ -30,11 +30,11 @@ fn idle_and_reading_connections_continue_and_a_write_in_doubt_is_closed() {
         site.cluster.until("a primary", |ring| lost != 1 || ring.shards[&ShardId(0)].primary.member.0 != 1);
 
         assert_eq!(idle.ask("EXEC"), "[2]", "{first} {lost}");
-        worker.expect_eof();
         monitor.expect_closed();
         assert_eq!(idle.ask("SELECT 0"), "OK");
         assert_eq!(idle.ask("XADD events 1-0 a b"), "1-0");
         assert_eq!(reader.reply(), "[[events [[1-0 [a b]]]]]");
+        assert_eq!([idle.ask("LPUSH jobs a b"), worker.reply(), idle.ask("LLEN jobs")], ["2", "[jobs a]", "1"]);
         let message = until("a message", || {
             idle.ask("PUBLISH news again");
             subscriber.reply_within(TIMEOUT / 100)
@@ -135,6 +135,18 @@ fn a_ticket_is_refused_if_it_is_altered_or_its_user_could_not_log_in() {
         assert!(!admin.ask(&format!("ACL {change}")).starts_with('-'));
         until(change, || whoami(&ticket).is_none());
     }
+}
+
+#[test]
+fn a_sidecar_that_names_no_requests_is_refused_only_with_a_write_in_doubt() {
+    let site = Site::new(ONE_SERVER, Member::port);
+    for (input, expected) in [("GET k\r\n", Kind::Data), ("INCR k\r\n", Kind::End)] {
+        let begin = Begin { doubtful_bytes: input.len(), has_former: false, ticket: &[] };
+        let mut kind = [0];
+        open_link(site.member(2), begin, Kind::Data, input.as_bytes()).stream.read_exact(&mut kind).unwrap();
+        assert_eq!(kind, [expected as u8], "{input}");
+    }
+    assert_eq!(site.direct().ask("GET k"), "nil");
 }
 
 #[test]
