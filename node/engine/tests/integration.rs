@@ -36,6 +36,7 @@ mod memcached_binary;
 mod migrations;
 mod models;
 mod permits;
+mod receipts;
 mod refills;
 mod restores;
 mod scripts;

@@ -70,6 +70,19 @@ fn effect() -> impl Strategy<Value = Effect<'static>> {
         1 => slots().prop_map(|slots| Effect::EmptySlots { slots }),
         1 => import().prop_map(Effect::Import),
         1 => any::<u64>().prop_map(|ring| Effect::KnownRing(RingEpoch(ring))),
+        2 => receipt_change().prop_map(Effect::Receipts),
+    ]
+}
+
+fn receipt_change() -> impl Strategy<Value = ReceiptChange<'static>> {
+    prop_oneof![
+        (any::<(SessionId, u32, u64, u32, u64)>(), bytes()).prop_map(
+            |((session, attempt, offset, part, unanswered_bytes), reply)| {
+                ReceiptChange::Add(Receipt { session, attempt, offset, part, unanswered_bytes, reply })
+            }
+        ),
+        any::<(SessionId, u32)>().prop_map(|(session, attempt)| ReceiptChange::Fence { session, attempt }),
+        (slots(), any::<u64>()).prop_map(|(slots, at)| ReceiptChange::Horizon { slots, at: UnixMs(at) }),
     ]
 }
 
@@ -219,6 +232,18 @@ fn key_operations_of_level_14_are_these_bytes() {
     let change = Change::ZDelRange { first: (0.0, b"a"), last: (1.0, b"b") };
     let range = b"\x01\x1c\x02\x01k\0\0\0\0\0\0\0\0\x01a\0\0\0\0\0\0\xf0\x3f\x01b";
     assert_eq!(content(&[Effect::Keyed { db: two, key: b"k", change }]), range);
+}
+
+#[test]
+fn receipts_of_level_16_are_these_bytes() {
+    let session = *b"0123456789abcdef";
+    let all = [
+        ReceiptChange::Add(Receipt { session, attempt: 1, offset: 300, part: 2, unanswered_bytes: 3, reply: b":7" }),
+        ReceiptChange::Fence { session, attempt: 4 },
+        ReceiptChange::Horizon { slots: SlotRange::new(1, 2).unwrap(), at: UnixMs(5) },
+    ];
+    let bytes = b"\x01\x560123456789abcdef\x01\xac\x02\x02\x03\x02:7\x570123456789abcdef\x04\x58\x01\x02\x05";
+    assert_eq!(content(&all.map(Effect::Receipts)), bytes);
 }
 
 #[test]
