@@ -60,6 +60,8 @@ sidecarInjection:
   enabled: false
   # -- The image of injected sidecars. If empty, the default node image is used.
   image: ""
+  # -- Their `requests` and `limits`. These replace or add to requests of 50m CPU and 16Mi, and a limit of 256Mi.
+  resources: {}
 
 rbac:
   # -- Create the operator's roles and bindings. With `false`, you must grant the permissions in `templates/rbac.yaml`.

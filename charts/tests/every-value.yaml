@@ -12,7 +12,7 @@ fullnameOverride: other-fullname
 commonLabels: {common-label: common-value, cost-center: 4711}
 crds: {install: true, keep: false}
 deletionProtection: {enabled: true}
-sidecarInjection: {enabled: true, image: "other-sidecar:1"}
+sidecarInjection: {enabled: true, image: "other-sidecar:1", resources: {limits: {cpu: 1}}}
 rbac: {create: true, aggregate: true}
 serviceAccount:
   create: true

@@ -1,9 +1,27 @@
 {{- /* Gives labelled pods the container that `kubectl ringmaster sidecar` prints (operator/plan/src/sidecar.rs). */ -}}
+{{- define "ringmaster.labelledPods" -}}
+resourceRules:
+  - {apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [pods]}
+objectSelector:
+  matchExpressions:
+    - {key: ringmaster.dev/sidecar, operator: Exists}
+{{- with include "ringmaster.namespaces" . | fromYamlArray }}
+namespaceSelector:
+  matchExpressions:
+    - {key: kubernetes.io/metadata.name, operator: In, values: {{ toJson . }}}
+{{- end }}
+{{- end }}
 {{- $values := .Values.sidecarInjection | default dict }}
 {{- if eq (toString $values.enabled) "true" }}
 {{- $name := printf "%s-%s-sidecar" .Release.Namespace (include "ringmaster.fullname" .) }}
 {{- $labels := include "ringmaster.labels" . }}
 {{- $image := $values.image | default (include "ringmaster.image" (dict "image" .Values.image.node "context" .)) }}
+{{- $resources := dict "requests" (dict "cpu" "50m" "memory" "16Mi") "limits" (dict "memory" "256Mi") }}
+{{- range $kind, $amounts := $values.resources }}
+{{- range $resource, $amount := $amounts }}
+{{- $_ := set (get $resources $kind) $resource (toString $amount) }}
+{{- end }}
+{{- end }}
 {{- $version := "admissionregistration.k8s.io/v1" }}
 {{- $beta := "admissionregistration.k8s.io/v1beta1" }}
 {{- if and (.Capabilities.APIVersions.Has (printf "%s/MutatingAdmissionPolicy" $beta)) (not (.Capabilities.APIVersions.Has (printf "%s/MutatingAdmissionPolicy" $version))) }}
@@ -18,17 +36,7 @@ spec:
   # Without its sidecar, a pod that connects to localhost would not work.
   failurePolicy: Fail
   reinvocationPolicy: Never
-  matchConstraints:
-    resourceRules:
-      - {apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [pods]}
-    objectSelector:
-      matchExpressions:
-        - {key: ringmaster.dev/sidecar, operator: Exists}
-    {{- with include "ringmaster.namespaces" . | fromYamlArray }}
-    namespaceSelector:
-      matchExpressions:
-        - {key: kubernetes.io/metadata.name, operator: In, values: {{ toJson . }}}
-    {{- end }}
+  matchConstraints: {{- include "ringmaster.labelledPods" . | nindent 4 }}
   matchConditions:
     - name: has-no-sidecar
       expression: "!object.spec.?initContainers.orValue([]).exists(container, container.name == 'ringmaster')"
@@ -50,13 +58,14 @@ spec:
             args: ['sidecar'] + ['6379', '6378', '11211'].map(port, variables.host + ':' + port),
             ports: [Object.spec.initContainers.ports{name: 'ringmaster', containerPort: 9378}],
             startupProbe: Object.spec.initContainers.startupProbe{
-              httpGet: Object.spec.initContainers.startupProbe.httpGet{path: '/readyz', port: 9378},
+              exec: Object.spec.initContainers.startupProbe.exec{command: ['/ringmaster-node', 'health', '--http-port', '9378']},
+              timeoutSeconds: 5,
               periodSeconds: 1,
               failureThreshold: 60
             },
             resources: Object.spec.initContainers.resources{
-              requests: {'cpu': '50m', 'memory': '16Mi'},
-              limits: {'memory': '256Mi'}
+              requests: {{ toJson $resources.requests }},
+              limits: {{ toJson $resources.limits }}
             },
             securityContext: Object.spec.initContainers.securityContext{
               allowPrivilegeEscalation: false,
@@ -66,6 +75,12 @@ spec:
               seccompProfile: Object.spec.initContainers.securityContext.seccompProfile{type: 'RuntimeDefault'}
             }
           }}]
+    # The sidecar would inherit root from the pod, and the kubelet would refuse to start it.
+    - patchType: JSONPatch
+      jsonPatch:
+        expression: |
+          object.spec.?securityContext.?runAsUser.orValue(-1) != 0 ? [] :
+          [JSONPatch{op: 'add', path: '/spec/initContainers/0/securityContext/runAsUser', value: 65532}]
     - patchType: JSONPatch
       jsonPatch:
         expression: |
@@ -86,4 +101,26 @@ metadata:
   labels: {{- $labels | nindent 4 }}
 spec:
   policyName: {{ $name | quote }}
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: {{ $name | quote }}
+  labels: {{- $labels | nindent 4 }}
+spec:
+  matchConstraints: {{- include "ringmaster.labelledPods" . | nindent 4 }}
+  validations:
+    - expression: "!object.spec.?hostNetwork.orValue(false)"
+      message: >-
+        a pod with hostNetwork gets no sidecar, because every process on its node could use it: remove the label
+        ringmaster.dev/sidecar, and connect to the cache's Service
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: {{ $name | quote }}
+  labels: {{- $labels | nindent 4 }}
+spec:
+  policyName: {{ $name | quote }}
+  validationActions: [Deny]
 {{- end }}

@@ -3,11 +3,10 @@
 //! The chart's `sidecar-injection.yaml` builds the same container.
 
 use k8s_openapi::api::core::v1::{
-    ConfigMapProjection, Container, ContainerPort, HTTPGetAction, KeyToPath, PodSpec, Probe, ProjectedVolumeSource,
+    ConfigMapProjection, Container, ContainerPort, ExecAction, KeyToPath, PodSpec, Probe, ProjectedVolumeSource,
     ResourceRequirements, SeccompProfile, SecretProjection, SecurityContext, Volume, VolumeMount, VolumeProjection,
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
-use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kube::ResourceExt;
 use ringmaster_ring::{MEMCACHED_PORT, SIDECAR_HTTP_PORT};
 
@@ -30,9 +29,20 @@ pub struct Upstream<'a> {
     pub tls_secret: Option<&'a str>,
 }
 
+/// What the application's pod and its namespace demand of the sidecar's container.
+#[derive(Debug)]
+pub struct Fit<'a> {
+    pub image: &'a str,
+    /// Amounts by resource, which replace the default ones or add to them.
+    pub requests: &'a [(String, String)],
+    pub limits: &'a [(String, String)],
+    /// Without it, the user is the pod's, or else the image's.
+    pub run_as_user: Option<i64>,
+}
+
 /// The fields to merge into the application's pod.
 #[must_use]
-pub fn pod_fields(upstream: &Upstream<'_>, image: &str) -> PodSpec {
+pub fn pod_fields(upstream: &Upstream<'_>, fit: &Fit<'_>) -> PodSpec {
     let Upstream { cluster, bucket, .. } = *upstream;
     let service = bucket.map_or_else(|| cluster.name_any(), str::to_owned);
     let host = format!("{service}.{}.svc", cluster.namespace().unwrap_or_default());
@@ -48,7 +58,7 @@ pub fn pod_fields(upstream: &Upstream<'_>, image: &str) -> PodSpec {
     let container = Container {
         args: Some(std::iter::once("sidecar".to_owned()).chain(tls).chain(routes).collect()),
         volume_mounts: volume.as_ref().map(|_| vec![mount]),
-        ..container(image)
+        ..container(fit)
     };
     PodSpec {
         init_containers: Some(vec![container]),
@@ -58,12 +68,14 @@ pub fn pod_fields(upstream: &Upstream<'_>, image: &str) -> PodSpec {
     }
 }
 
-/// It has no liveness probe and no CPU limit: a restart or a pause would hit every connection of the pod.
-fn container(image: &str) -> Container {
+/// It has no liveness probe, and by default no CPU limit: a restart or a pause would hit every connection of the pod.
+fn container(&Fit { image, requests, limits, run_as_user }: &Fit<'_>) -> Container {
     let port = i32::from(SIDECAR_HTTP_PORT);
-    let ready = HTTPGetAction { path: Some("/readyz".to_owned()), port: IntOrString::Int(port), ..Default::default() };
-    let amounts = |all: &[(&str, &str)]| {
-        Some(all.iter().map(|&(resource, amount)| (resource.to_owned(), Quantity(amount.to_owned()))).collect())
+    // Istio would lead an HTTP probe through its proxy, which may start only after this container.
+    let command = ["/ringmaster-node", "health", "--http-port", &port.to_string()].map(str::to_owned);
+    let amounts = |defaults: &[(&str, &str)], chosen: &[(String, String)]| {
+        let defaults = defaults.iter().map(|&(resource, amount)| (resource.to_owned(), amount.to_owned()));
+        Some(defaults.chain(chosen.iter().cloned()).map(|(resource, amount)| (resource, Quantity(amount))).collect())
     };
     let seccomp_profile = Some(SeccompProfile { type_: "RuntimeDefault".to_owned(), localhost_profile: None });
     Container {
@@ -72,17 +84,18 @@ fn container(image: &str) -> Container {
         restart_policy: Some("Always".to_owned()),
         ports: Some(vec![ContainerPort { name: Some(NAME.to_owned()), container_port: port, ..Default::default() }]),
         startup_probe: Some(Probe {
-            http_get: Some(ready),
+            exec: Some(ExecAction { command: Some(command.into()) }),
+            timeout_seconds: Some(5),
             period_seconds: Some(1),
             failure_threshold: Some(60),
             ..Probe::default()
         }),
         resources: Some(ResourceRequirements {
-            requests: amounts(&[("cpu", "50m"), ("memory", "16Mi")]),
-            limits: amounts(&[("memory", "256Mi")]),
+            requests: amounts(&[("cpu", "50m"), ("memory", "16Mi")], requests),
+            limits: amounts(&[("memory", "256Mi")], limits),
             claims: None,
         }),
-        security_context: Some(SecurityContext { seccomp_profile, ..restricted_container() }),
+        security_context: Some(SecurityContext { seccomp_profile, run_as_user, ..restricted_container() }),
         ..Container::default()
     }
 }

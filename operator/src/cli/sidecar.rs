@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::Secret;
 use kube::{Api, Client, ResourceExt};
 use ringmaster_controller::reconcile;
 use ringmaster_plan::crd::{CacheBucket, CacheCluster, Tls};
-use ringmaster_plan::sidecar::{Upstream, pod_fields};
+use ringmaster_plan::sidecar::{Fit, Upstream, pod_fields};
 use ringmaster_ring::{FeatureLevel, UPGRADE_STEP};
 use serde_json::json;
 
@@ -29,6 +29,20 @@ pub(crate) struct Sidecar {
     /// A Secret in the application's namespace with a client certificate's `tls.crt` and `tls.key`, or a `ca.crt`, or both.
     #[arg(long, value_name = "SECRET")]
     tls_secret: Option<String>,
+    /// Resource requests that replace or add to cpu=50m,memory=16Mi.
+    #[arg(long, value_name = "RESOURCE=AMOUNT", value_delimiter = ',', value_parser = parse_amount)]
+    requests: Vec<(String, String)>,
+    /// Resource limits that replace or add to memory=256Mi. A quota on `limits.cpu` demands one for the CPU.
+    #[arg(long, value_name = "RESOURCE=AMOUNT", value_delimiter = ',', value_parser = parse_amount)]
+    limits: Vec<(String, String)>,
+    /// The sidecar's user, such as 65532. A pod with `runAsUser: 0` needs it, because the sidecar does not run as root.
+    #[arg(long, value_name = "UID", value_parser = clap::value_parser!(i64).range(1..))]
+    run_as_user: Option<i64>,
+}
+
+fn parse_amount(text: &str) -> anyhow::Result<(String, String)> {
+    let (resource, amount) = text.trim().split_once('=').context("give a resource and its amount, as in cpu=100m")?;
+    Ok((resource.to_owned(), amount.to_owned()))
 }
 
 pub(crate) fn sidecar(options: &Sidecar) -> anyhow::Result<()> {
@@ -71,7 +85,7 @@ async fn check_authorities(client: &Client, cluster: &CacheCluster) -> anyhow::R
 }
 
 fn patch(cluster: &CacheCluster, is_bucket: bool, options: &Sidecar) -> anyhow::Result<String> {
-    let Sidecar { name, image, .. } = options;
+    let Sidecar { name, image, requests, limits, run_as_user, .. } = options;
     let ca_config_map = options.ca_config_map.as_deref();
     let tls_secret = options.tls_secret.as_deref();
     ensure!(
@@ -90,7 +104,8 @@ fn patch(cluster: &CacheCluster, is_bucket: bool, options: &Sidecar) -> anyhow::
         None => anyhow::bail!("the members are older than 0.4.0: {UPGRADE_STEP}"),
     };
     let upstream = Upstream { cluster, bucket: is_bucket.then_some(name), ca_config_map, tls_secret };
-    let mut fields = serde_json::to_value(pod_fields(&upstream, image))?;
+    let fit = Fit { image, requests, limits, run_as_user: *run_as_user };
+    let mut fields = serde_json::to_value(pod_fields(&upstream, &fit))?;
     // The type always has this field, and an empty list would replace the application's containers.
     fields.as_object_mut().and_then(|fields| fields.remove("containers"));
     Ok(serde_yaml::to_string(&json!({"spec": {"template": {"spec": fields}}}))?)
@@ -123,6 +138,16 @@ mod tests {
         let bucket = pod(json!({"tls": {"secretName": "own"}}), 15, "carts").unwrap();
         let args = json!(["sidecar", "--tls=/etc/ringmaster/tls", "carts.shop.svc:6379", "carts.shop.svc:11211"]);
         assert_eq!(bucket["initContainers"][0]["args"], args);
+    }
+
+    #[test]
+    fn the_container_fits_a_quota_and_a_pod_that_runs_as_root() {
+        let container = |arguments| pod(json!({}), 15, arguments).unwrap()["initContainers"][0].take();
+        assert!(container("main")["securityContext"]["runAsUser"].is_null());
+        let fitted = container("main --requests cpu=1,memory=256Mi --limits cpu=1 --run-as-user 65532");
+        let amounts = json!({"cpu": "1", "memory": "256Mi"});
+        assert_eq!(fitted["resources"], json!({"requests": amounts, "limits": amounts}));
+        assert_eq!(fitted["securityContext"]["runAsUser"], 65532);
     }
 
     #[test]
