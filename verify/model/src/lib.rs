@@ -8,6 +8,7 @@ pub mod moves;
 mod mutation;
 mod options;
 pub mod reads;
+pub mod receipts;
 pub mod resume;
 mod search;
 pub mod shard;
@@ -20,7 +21,7 @@ pub use search::Outcome;
 pub use violation::Violation;
 
 /// The names of the models.
-pub const MODELS: &str = "shard, grants, reads, moves, resume, cut-over, sidecar or carry";
+pub const MODELS: &str = "shard, grants, reads, moves, resume, cut-over, sidecar, receipts or carry";
 
 /// Searches all states of one of the [`MODELS`]. `options` are `key=value` pairs, separated by spaces.
 ///
@@ -37,6 +38,7 @@ pub fn check(model: &str, options: &str) -> Result<Outcome, String> {
         "resume" => Ok(search::search(&resume::ResumeModel::new(options)?, progress_interval)),
         "cut-over" => Ok(search::search(&cut_over::CutOverModel::new(options)?, progress_interval)),
         "sidecar" => Ok(search::search(&sidecar::SidecarModel::new(options)?, progress_interval)),
+        "receipts" => Ok(search::search(&receipts::ReceiptsModel::new(options)?, progress_interval)),
         "carry" => Ok(search::search(&carry::CarryModel::new(options)?, progress_interval)),
         _ => Err(format!("unknown model {model}: use {MODELS}")),
     }

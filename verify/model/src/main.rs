@@ -2,7 +2,9 @@
 
 use std::process::ExitCode;
 
-use ringmaster_model::{MODELS, Outcome, carry, check, cut_over, grants, moves, reads, resume, shard, sidecar};
+use ringmaster_model::{
+    MODELS, Outcome, carry, check, cut_over, grants, moves, reads, receipts, resume, shard, sidecar,
+};
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
@@ -39,6 +41,7 @@ fn print_usage() {
         ("resume", resume::Mutation::ALL),
         ("cut-over", cut_over::Mutation::ALL),
         ("sidecar", sidecar::Mutation::ALL),
+        ("receipts", receipts::Mutation::ALL),
         ("carry", carry::Mutation::ALL),
     ] {
         println!("\nMutations of the model {model}, with options that expose them:");

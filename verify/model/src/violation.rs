@@ -42,7 +42,7 @@ impl fmt::Display for Violation {
             Self::StaleCopyBeatsNewer => "a shard resumed without an acknowledged write that a running copy has",
             Self::IncompleteCopyServes => "a shard resumed from a part of a full sync",
             Self::WriteRanTwice => "a write was executed twice",
-            Self::WrongReply => "the application got a reply twice, or out of order",
+            Self::WrongReply => "the application got a reply twice, out of order, or one that is not true",
             Self::WrongSessionState => "a request ran with other settings than the requests before it had made",
             Self::WrongMessage => "a subscriber got a message twice, or before an earlier one",
         })

@@ -1,6 +1,8 @@
 //! Small searches: the protocols hold, and every mutation is caught. `ci/full model` runs the large ones.
 
-use ringmaster_model::{MutationInfo, Outcome, carry, check, cut_over, grants, moves, reads, resume, shard, sidecar};
+use ringmaster_model::{
+    MutationInfo, Outcome, carry, check, cut_over, grants, moves, reads, receipts, resume, shard, sidecar,
+};
 
 /// The expected numbers of states show that a change to a model has not silently made some states unreachable.
 #[test]
@@ -13,6 +15,7 @@ fn small_configurations_hold_in_all_of_their_states() {
         ("resume", "writes=3 failovers=2 removals=2 additions=2", 998_356, 1_458_254, 27),
         ("cut-over", "writes=1 failovers=1 crashes=1 aborts=1", 99_927, 405_137, 59),
         ("sidecar", "requests=3 moves=1 losses=1", 510_057, 1_448_875, 39),
+        ("receipts", "requests=2 losses=1 failovers=1 jobs=1 evictions=1", 450_738, 951_252, 21),
         ("carry", "messages=3 progress-every=1", 353, 780, 11),
     ] {
         assert_eq!(check(model, options), Ok(Outcome::Holds { states, transitions, depth }), "{model} {options}");
@@ -55,6 +58,11 @@ fn every_broken_rule_of_moving_a_connection_is_caught() {
     carry::Mutation::ALL.iter().for_each(|mutation| assert_caught("carry", mutation));
 }
 
+#[test]
+fn every_broken_rule_of_receipts_is_caught() {
+    receipts::Mutation::ALL.iter().for_each(|mutation| assert_caught("receipts", mutation));
+}
+
 fn assert_caught(model: &str, mutation: &MutationInfo) {
     let outcome = check(model, &format!("mutation={} {}", mutation.name, mutation.options));
     let is_caught = matches!(&outcome, Ok(Outcome::Fails { violation, trace, .. })
@@ -65,7 +73,11 @@ fn assert_caught(model: &str, mutation: &MutationInfo) {
 #[test]
 fn invalid_options_are_rejected() {
     for (model, options, message) in [
-        ("ring", "", "unknown model ring: use shard, grants, reads, moves, resume, cut-over, sidecar or carry"),
+        (
+            "ring",
+            "",
+            "unknown model ring: use shard, grants, reads, moves, resume, cut-over, sidecar, receipts or carry",
+        ),
         ("shard", "write=1", "unknown option write"),
         ("shard", "writes", "writes is not KEY=VALUE"),
         ("moves", "writes=4", "writes must be between 0 and 3"),
