@@ -37,6 +37,8 @@ pub enum Event {
         duration: Duration,
     },
     PowerCut,
+    /// Waits until all copies are in sync.
+    Settle,
     Compression {
         is_on: bool,
     },
@@ -95,6 +97,7 @@ impl<'a> EventRunner<'a> {
             }
             Event::Compression { is_on } => self.run(if is_on { "compression Zstd" } else { "compression None" })?,
             Event::Typo { is_on } => self.run(if is_on { "time-zone CEST" } else { "time-zone UTC" })?,
+            Event::Settle => self.settle()?,
             Event::PowerCut => self.cluster.playground.processes().iter().for_each(|process| self.kill(process)),
         }
         Ok(())

@@ -51,6 +51,9 @@ struct Options {
     /// Use sidecars in every round, instead of in half of them, and move each connection every few requests.
     #[arg(long)]
     sidecars: bool,
+    /// In each round, kill members 20 times and pause them 5 times. Clients behind sidecars must get no error.
+    #[arg(long, conflicts_with_all = ["compression", "sidecars"])]
+    crashes: bool,
     /// Continue after a round with findings.
     #[arg(long)]
     keep_going: bool,
@@ -80,7 +83,10 @@ fn main() -> anyhow::Result<()> {
     let mut passed = 0;
     let mut failed = Vec::new();
     for seed in u64::from(options.seed.unwrap_or_else(rand::random)).. {
-        let scenario = Scenario::generate(seed, options.compression, options.sidecars);
+        let scenario = match options.crashes {
+            true => Scenario::of_crashes(seed),
+            false => Scenario::generate(seed, options.compression, options.sidecars),
+        };
         println!("seed {seed}: {scenario}");
         let directory = std::path::absolute(options.out.join(format!("seed-{seed}")))?;
         match round::run(scenario, options.program.as_deref(), &directory) {

@@ -22,6 +22,8 @@ use crate::workloads::{self, Client, Registers};
 
 /// The pause between a client's steps, which leaves CPU time to the members.
 pub const THINK_TIME: Duration = Duration::from_millis(15);
+/// The same in a round of crashes, each of which should hit requests in flight.
+const BUSY_THINK_TIME: Duration = Duration::from_millis(2);
 /// How long clients continue after the cluster has settled.
 const SETTLED_TIME: Duration = Duration::from_secs(1);
 
@@ -100,7 +102,8 @@ impl Round {
         let mut run = || {
             while !self.is_over.load(Ordering::Relaxed) {
                 workload.step()?;
-                thread::sleep(THINK_TIME);
+                ensure!(!client.has_noticed_a_fault(), "a request has failed");
+                thread::sleep(if client.cluster.scenario.only_crashes { BUSY_THINK_TIME } else { THINK_TIME });
             }
             ensure!(client.has_executed_requests(), "no request was executed");
             workload.check_data()

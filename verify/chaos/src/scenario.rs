@@ -18,6 +18,8 @@ const MEMORY_BYTES: usize = 48 << 20;
 const TIER_BYTES: usize = 64 << 20;
 const SHARDS_MAX: usize = 3;
 const EVENTS: usize = 6;
+/// How many events a round of crashes has. Each fifth is a pause, and the others are kills.
+const CRASHES: usize = 25;
 /// Name, placement and quota. Each shard's share of a quota holds the data of all workloads but the filler.
 const BUCKETS: [(&str, &str, usize); 2] = [("spread", "Spread", 24 << 20), ("single", "OneShard", 12 << 20)];
 const POLICIES: [&str; 10] = [
@@ -44,6 +46,8 @@ pub struct Scenario {
     /// Whether most clients connect through sidecars, and whether members then move their connections all the time.
     pub has_sidecars: bool,
     pub moves_connections: bool,
+    /// Whether the round only kills and pauses members, which clients with one request at a time must not notice.
+    pub only_crashes: bool,
     /// Whether the round corrupts the value of [`ALTERED_KEY`] on one copy.
     pub alters_a_copy: bool,
     /// Whether the round ends with the loss of a shard's last in-sync copy, under `onDataLoss: ResumeStale`.
@@ -119,6 +123,7 @@ impl Scenario {
             compresses: false,
             has_sidecars: false,
             moves_connections: false,
+            only_crashes: false,
             alters_a_copy: false,
             loses_last_copy: false,
             successor_shards: None,
@@ -153,6 +158,33 @@ impl Scenario {
         scenario.has_sidecars = rng.gen_ratio(1, 2) || must_move;
         scenario.moves_connections = scenario.has_sidecars && rng.r#gen() || must_move;
         scenario
+    }
+
+    /// A round in which sidecars must hide every fault. Two copies are in sync before each, and no tenant is full.
+    pub fn of_crashes(seed: u64) -> Self {
+        let rng = &mut StdRng::seed_from_u64(!seed);
+        let general = Self::generate(seed, false, false);
+        let with_room =
+            |it: &Tenant| Tenant { full_at_bytes: None, may_get_oom: false, eviction: Eviction::Never, ..*it };
+        let events = (0..CRASHES).flat_map(|number| {
+            let target = rng.gen_range(0..60);
+            let duration = Duration::from_millis(rng.gen_range(PAUSE_MS_MAX / 2..PAUSE_MS_MAX));
+            let fault = if number % 5 == 4 { Event::Pause { target, duration } } else { Event::Kill { target } };
+            [(Duration::from_millis(300), Event::Settle), (Duration::from_millis(rng.gen_range(0..300)), fault)]
+        });
+        Self {
+            copies: 2,
+            cluster_mode: general.cluster_mode && (general.shards > 1 || seed.is_multiple_of(2)),
+            has_sidecars: true,
+            moves_connections: false,
+            only_crashes: true,
+            alters_a_copy: false,
+            loses_last_copy: false,
+            successor_shards: None,
+            tenants: general.tenants.iter().map(with_room).collect(),
+            events: events.collect(),
+            ..general
+        }
     }
 
     fn generate_tenants(&mut self, rng: &mut StdRng) {
@@ -320,6 +352,7 @@ impl fmt::Display for Scenario {
             (self.compresses, "compression"),
             (self.has_sidecars, "sidecars"),
             (self.moves_connections, "constant moves"),
+            (self.only_crashes, "only crashes"),
             (self.alters_a_copy, "altered copy"),
             (self.loses_last_copy, "last copy lost"),
             (self.successor_shards.is_some(), "migration"),

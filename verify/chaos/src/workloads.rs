@@ -6,12 +6,14 @@ mod blocking;
 mod collections;
 mod commands;
 mod copy_checks;
+mod counters;
 mod exports;
 mod filler;
 mod fresh_reads;
 mod listing;
 mod memcached;
 mod notifications;
+mod queues;
 mod refill;
 mod registers;
 mod renames;
@@ -63,7 +65,9 @@ enum Tenants {
 }
 
 /// Name, database, tenants and constructor. A workload that flushes has a database to itself.
-const KINDS: [(&str, u8, Tenants, Constructor); 22] = [
+type Kind = (&'static str, u8, Tenants, Constructor);
+
+const KINDS: [Kind; 22] = [
     ("copy-checks", 0, Tenants::Ordinary, copy_checks::start),
     ("filler", 0, Tenants::All, filler::start_writer),
     ("reader", 0, Tenants::Random, filler::start_reader),
@@ -88,6 +92,17 @@ const KINDS: [(&str, u8, Tenants, Constructor); 22] = [
     ("syncs", 0, Tenants::Random, syncs::start),
 ];
 
+/// The workloads that never retry a request. A round of crashes has only these, and several clients of each.
+const WITHOUT_RETRIES: [Kind; 5] = [
+    ("counter", 0, Tenants::Random, counters::start_single),
+    ("counter-memcached", 0, Tenants::Random, counters::start_memcached),
+    (PIPELINES, 0, Tenants::Random, counters::start_pipelined),
+    ("list-queue", 0, Tenants::Random, queues::start_list),
+    ("stream-queue", 0, Tenants::Random, queues::start_stream),
+];
+const PIPELINES: &str = "counter-pipelines";
+const CLIENTS_IN_CRASHES: usize = 3;
+
 pub struct Client<'a> {
     pub name: String,
     pub cluster: &'a Cluster,
@@ -106,7 +121,11 @@ pub fn create_clients<'a>(cluster: &'a Cluster, registers: &'a Registers) -> any
     let all = &cluster.scenario.tenants;
     let shared = pick(rng, all);
     let mut clients = Vec::new();
-    for (kind, database, tenants, constructor) in KINDS {
+    let kinds = match cluster.scenario.only_crashes {
+        true => WITHOUT_RETRIES.repeat(CLIENTS_IN_CRASHES),
+        false => [&KINDS[..], &WITHOUT_RETRIES].concat(),
+    };
+    for (number, (kind, database, tenants, constructor)) in kinds.into_iter().enumerate() {
         let tenants = match tenants {
             Tenants::All => all.clone(),
             Tenants::Ordinary => vec![all[0]],
@@ -114,7 +133,7 @@ pub fn create_clients<'a>(cluster: &'a Cluster, registers: &'a Registers) -> any
             Tenants::Shared => vec![shared],
         };
         for tenant in tenants {
-            let name = format!("{}-{kind}", tenant.name);
+            let name = format!("{number}-{}-{kind}", tenant.name);
             let history = History::create(&cluster.directory, &name)?;
             let seed = rng.r#gen();
             let counts = Default::default();
@@ -146,6 +165,12 @@ impl Client<'_> {
         counter.fetch_add(1, Ordering::Relaxed);
     }
 
+    /// Whether a request has failed, although the round must hide all faults from this client.
+    pub fn has_noticed_a_fault(&self) -> bool {
+        let has_failed = self.counts[1..].iter().any(|count| count.load(Ordering::Relaxed) > 0);
+        has_failed && self.cluster.scenario.only_crashes && !self.name.ends_with(PIPELINES)
+    }
+
     pub fn has_executed_requests(&self) -> bool {
         self.counts[0].load(Ordering::Relaxed) > 0
     }
@@ -153,7 +178,9 @@ impl Client<'_> {
     /// A session with a random route and protocol.
     fn session(&self, rng: &mut StdRng) -> Session<'_> {
         let routes = [Route::ClientPort, Route::ClientPort, Route::ProxyPort, Route::ProxyPort, Route::Sentinel];
-        Session::new(self, pick(rng, &routes), pick(rng, &[Protocol::Resp2, Protocol::Resp3]))
+        // The Sentinel port leads past the sidecars.
+        let routes = &routes[..routes.len() - usize::from(self.cluster.scenario.only_crashes)];
+        Session::new(self, pick(rng, routes), pick(rng, &[Protocol::Resp2, Protocol::Resp3]))
     }
 
     /// A session whose keyless commands cover all shards.
