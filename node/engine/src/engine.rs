@@ -244,7 +244,7 @@ pub struct Engine {
     apply_lock: Mutex<()>,
     /// The ring's feature level, which determines the records that replicas can read.
     feature_level: AtomicU32,
-    pub(crate) cluster_mode: bool,
+    pub cluster_mode: bool,
     pub tier: DiskTier,
 }
 
@@ -431,6 +431,11 @@ impl Engine {
                 return ExecOutcome::NotPermitted;
             }
             reply.error(&error.to_string());
+        }
+        // No lane is held, so a later write of the request's pipeline may have run until now.
+        if let Some(outcome) = self.recall(&txn, reply) {
+            reply.truncate(start);
+            return outcome;
         }
         self.finish(&mut txn)
     }

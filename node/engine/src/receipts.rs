@@ -12,14 +12,16 @@ use crate::record::{Receipt, ReceiptChange, SessionId};
 use crate::slots::overlap;
 use crate::time::UnixMs;
 
-/// Each of the two generations takes 1/N of the memory limit, within these bounds.
-const GENERATION_DIVISOR: u64 = 200;
-const GENERATION_BYTES_MIN: u64 = 4 << 20;
-const GENERATION_BYTES_MAX: u64 = 16 << 20;
-/// Once the replies of one session take this much, its further receipts have none.
-const REPLY_BYTES_MAX: usize = 1 << 20;
+/// Each of the two generations, and the long replies, take 1/N of the memory limit, within these bounds.
+const SHARE_DIVISOR: u64 = 300;
+const SHARE_BYTES_MIN: u64 = 4 << 20;
+const SHARE_BYTES_MAX: u64 = 16 << 20;
+/// A longer reply is dropped before its receipt, so that a few large jobs do not displace all other receipts.
+const SHORT_REPLY_BYTES_MAX: usize = 256;
 /// More requests than this do not fit into the input that a sidecar keeps.
 const RECEIPTS_MAX: usize = 1 << 15;
+/// A session keeps room for this many receipts after a pipeline.
+const IDLE_RECEIPTS_MAX: usize = 64;
 /// The approximate size of a session's entry in its map.
 const ENTRY_BYTES: usize = 96;
 /// How many fences each of their two generations holds.
@@ -68,6 +70,9 @@ struct Table {
     young_bytes: usize,
     /// When the old sessions were last written.
     aged_at: UnixMs,
+    /// The receipts that got long replies, oldest first, and the size of those replies.
+    long_replies: VecDeque<LongReply>,
+    long_bytes: usize,
     /// The latest attempt of each session that has had more than one. Fences outlive receipts, since a paused member
     /// may send a request long after its sidecar has given it up.
     fences: Generations<u32>,
@@ -86,7 +91,15 @@ struct Generations<T> {
 #[derive(Debug, Default)]
 struct Session {
     receipts: VecDeque<StoredReceipt>,
-    reply_bytes: usize,
+    short_reply_bytes: usize,
+}
+
+#[derive(Debug)]
+struct LongReply {
+    session: SessionId,
+    offset: u64,
+    part: u32,
+    bytes: usize,
 }
 
 #[derive(Debug)]
@@ -149,14 +162,7 @@ impl Receipts {
             ReceiptChange::Add(receipt) => {
                 table.raise_fence(receipt.session, receipt.attempt);
                 table.add(receipt, now);
-                let bytes_max =
-                    (memory_bytes_max / GENERATION_DIVISOR).clamp(GENERATION_BYTES_MIN, GENERATION_BYTES_MAX);
-                if table.young_bytes as u64 > bytes_max {
-                    table.sessions.age();
-                    let dropped_at = std::mem::replace(&mut table.aged_at, now);
-                    table.raise_horizon(dropped_at);
-                    table.young_bytes = 0;
-                }
+                table.limit((memory_bytes_max / SHARE_DIVISOR).clamp(SHARE_BYTES_MIN, SHARE_BYTES_MAX) as usize, now);
             }
             ReceiptChange::Fence { session, attempt } => table.raise_fence(session, attempt),
             ReceiptChange::Horizon { slots: SlotRange::ALL, at } => (table.horizon, table.imported) = (at, Vec::new()),
@@ -196,22 +202,44 @@ impl Receipts {
 impl Table {
     fn add(&mut self, receipt: Receipt<'_>, now: UnixMs) {
         let Receipt { session, attempt, offset, part, unanswered_bytes, reply } = receipt;
+        if reply.len() > SHORT_REPLY_BYTES_MAX {
+            self.long_replies.push_back(LongReply { session, offset, part, bytes: reply.len() });
+            self.long_bytes += reply.len();
+        }
         let (session, was_young) = self.sessions.touch(session);
         self.young_bytes -= if was_young { session.bytes() } else { 0 };
         let answered = offset.saturating_sub(unanswered_bytes);
         while let Some(dropped) = session.receipts.pop_front_if(|it| it.offset < answered) {
-            session.reply_bytes -= dropped.reply.len();
+            session.short_reply_bytes -= short_bytes(&dropped.reply);
         }
         let is_overfull = session.receipts.len() >= RECEIPTS_MAX;
-        if is_overfull {
+        if is_overfull || session.receipts.is_empty() && session.receipts.capacity() > IDLE_RECEIPTS_MAX {
             *session = Session::default();
         }
-        let reply = if session.reply_bytes + reply.len() <= REPLY_BYTES_MAX { reply } else { &[] };
-        session.reply_bytes += reply.len();
+        session.short_reply_bytes += short_bytes(reply);
         session.receipts.push_back(StoredReceipt { attempt, offset, part, reply: reply.into() });
         self.young_bytes += session.bytes();
         if is_overfull {
             self.raise_horizon(now);
+        }
+    }
+
+    fn limit(&mut self, share_bytes: usize, now: UnixMs) {
+        while let Some(oldest) = self.long_replies.pop_front_if(|_| self.long_bytes > share_bytes) {
+            self.long_bytes -= oldest.bytes;
+            let mut receipts = self.sessions.get_mut(oldest.session).into_iter().flat_map(|it| &mut it.receipts);
+            let is_named = |it: &&mut StoredReceipt| (it.offset, it.part) == (oldest.offset, oldest.part);
+            if let Some(receipt) = receipts.find(is_named).filter(|it| it.reply.len() == oldest.bytes) {
+                receipt.reply = Box::default();
+            }
+        }
+        if self.young_bytes > share_bytes {
+            let written_at = std::mem::replace(&mut self.aged_at, now);
+            if !self.sessions.old.is_empty() {
+                self.raise_horizon(written_at);
+            }
+            self.sessions.age();
+            self.young_bytes = 0;
         }
     }
 
@@ -232,14 +260,23 @@ impl Table {
 
 impl Session {
     fn bytes(&self) -> usize {
-        ENTRY_BYTES + self.receipts.capacity() * size_of::<StoredReceipt>() + self.reply_bytes
+        ENTRY_BYTES + self.receipts.capacity() * size_of::<StoredReceipt>() + self.short_reply_bytes
     }
+}
+
+fn short_bytes(reply: &[u8]) -> usize {
+    if reply.len() > SHORT_REPLY_BYTES_MAX { 0 } else { reply.len() }
 }
 
 impl<T: Default> Generations<T> {
     fn get(&self, session: SessionId) -> Option<&T> {
         let key = u128::from_le_bytes(session);
         self.young.get(&key).or_else(|| self.old.get(&key))
+    }
+
+    fn get_mut(&mut self, session: SessionId) -> Option<&mut T> {
+        let key = u128::from_le_bytes(session);
+        self.young.get_mut(&key).or_else(|| self.old.get_mut(&key))
     }
 
     /// Makes an entry young, and returns it. Also returns whether it was young already.

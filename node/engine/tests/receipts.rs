@@ -140,14 +140,12 @@ fn a_reply_that_is_too_long_to_keep_does_not_repeat_its_write() {
 #[test]
 fn a_request_whose_receipt_was_dropped_is_never_executed_again() {
     let primary = engine();
-    run(&primary, &format!("SET large {}", "x".repeat(60_000)));
     assert_eq!(offer(&primary, FIRST, "INCR n").unwrap(), "1");
-    let fill = (2_u128..2_000).find(|number| {
-        let name = RequestName { session: number.to_le_bytes(), is_pipelined: true, ..FIRST };
-        offer(&primary, name, "GETEX large EX 100").unwrap();
-        offer(&primary, SECOND, "INCR n") != Ok("1".to_owned())
+    let fill = (2_u128..200_000).find(|number| {
+        offer(&primary, RequestName { session: number.to_le_bytes(), ..FIRST }, "INCR others").unwrap();
+        number % 1_000 == 0 && offer(&primary, SECOND, "INCR n") != Ok("1".to_owned())
     });
-    assert!(fill.is_some_and(|sessions| sessions > 100), "{fill:?}");
+    assert!(fill.is_some_and(|sessions| sessions > 15_000), "{fill:?}");
     let synced = engine();
     full_sync_into(&primary, &synced);
     for copy in [&synced, &primary] {
@@ -163,4 +161,24 @@ fn a_shard_that_has_lost_writes_vouches_for_no_earlier_request() {
     engine.receipts.forget_until(NOW);
     assert_eq!(offer(&engine, SECOND, "INCR n"), Err(Unresolved::Forgotten));
     assert_eq!(offer(&engine, FIRST, "INCR n").unwrap(), "1");
+}
+
+#[test]
+fn long_replies_displace_only_each_other() {
+    let engine = engine();
+    run(&engine, "SETRANGE large 100000 x");
+    let of_session = |number: u128, name| RequestName { session: number.to_le_bytes(), is_pipelined: true, ..name };
+    assert_eq!(offer(&engine, FIRST, "INCR n").unwrap(), "1");
+    (0..400).for_each(|number| _ = offer(&engine, of_session(number, FIRST), "GETEX large"));
+    assert_eq!(offer(&engine, SECOND, "INCR n").unwrap(), "1");
+    let [oldest, newest] = [0, 399].map(|number| offer(&engine, of_session(number, SECOND), "GETEX large").err());
+    assert_eq!([oldest, newest], [Some(Unresolved::ReplyNotKept), None]);
+}
+
+#[test]
+fn a_refill_token_reaches_the_next_attempt() {
+    let engine = engine();
+    let first = offer(&engine, FIRST, "GETEX k FILL 5").unwrap();
+    assert!(first.contains("\"t"), "{first}");
+    assert_eq!(offer(&engine, SECOND, "GETEX k FILL 5").unwrap(), first);
 }

@@ -79,7 +79,7 @@ impl Txn<'_> {
     #[inline(never)]
     pub(super) fn add_receipt(&mut self, name: &RequestName, reply: &ReplyBuf, start: usize) {
         let RequestName { session, attempt, offset, part, unanswered_bytes, .. } = *name;
-        if self.has_changed() || name.is_pipelined || name.in_doubt_since.is_some() {
+        if self.has_changed() || self.has_issued_token || name.is_pipelined || name.in_doubt_since.is_some() {
             let is_whole = |bytes: &&[u8]| bytes.len() == reply.bytes_from(start) && !reply.is_too_long();
             let reply = reply.as_bytes().get(start..).filter(is_whole).filter(|bytes| bytes.len() <= REPLY_BYTES_MAX);
             let reply = reply.unwrap_or_default();

@@ -162,6 +162,7 @@ impl Txn<'_> {
         }
         let engine = self.engine;
         let number = self.tokens(key).issue(key, held_until, engine.limits.token_keys_max());
+        self.has_issued_token = true;
         engine.refills.issued.fetch_add(1, Ordering::Relaxed);
         engine.refills.needs_cycle.store(true, Ordering::Relaxed);
         Some(engine.refills.token(key, number))

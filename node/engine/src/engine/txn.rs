@@ -38,6 +38,8 @@ pub(crate) struct Txn<'e> {
     write_permit: Option<WritePermit>,
     pub(super) fetches: Option<&'e Fetches>,
     pub(super) named: Option<&'e Named>,
+    /// A refill token is not in the record, but its reply must not be lost.
+    pub(super) has_issued_token: bool,
     /// The slot of all keys that are accessed, if it is known beforehand.
     pub(super) slot: Option<Slot>,
     /// The locked lanes in ascending order of their numbers. There is nearly always one, which needs no allocation.
@@ -116,6 +118,7 @@ impl<'e> Txn<'e> {
             write_permit: None,
             fetches,
             named,
+            has_issued_token: false,
             slot: None,
             first,
             others,
