@@ -118,6 +118,8 @@ pub enum Feature {
     /// A write that comes through a sidecar leaves a receipt: new record operations, and `NEXTNAME` on forwarded
     /// connections.
     Receipts,
+    /// A primary answers `SESSIONSTATE` on a pinned connection.
+    SessionReports,
 }
 
 impl Feature {
@@ -146,6 +148,7 @@ impl Feature {
             | Self::FollowedExactly
             | Self::RetiredHeartbeats
             | Self::Receipts
+            | Self::SessionReports
             | Self::SyncRequests => FeatureLevel(16),
         }
     }

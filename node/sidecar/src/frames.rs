@@ -189,6 +189,8 @@ pub struct Identity {
     pub offset: u64,
     /// The input in doubt was first sent at most this long ago.
     pub age_ms: u64,
+    /// Its first request has waited for at most this long, since the replies before it.
+    pub wait_ms: u64,
     /// Each member that got the input in doubt had sent [`Kind::Receipts`] for it.
     pub has_receipts: bool,
 }
@@ -199,16 +201,18 @@ impl Identity {
         let (&session, rest) = payload.split_first_chunk()?;
         let (&attempt, rest) = rest.split_first_chunk()?;
         let (&offset, rest) = rest.split_first_chunk()?;
-        let (&age_ms, [has_receipts, ..]) = rest.split_first_chunk()? else { return None };
-        let [offset, age_ms] = [offset, age_ms].map(u64::from_be_bytes);
-        Some(Self { session, attempt: u32::from_be_bytes(attempt), offset, age_ms, has_receipts: *has_receipts != 0 })
+        let (&age_ms, rest) = rest.split_first_chunk()?;
+        let (&wait_ms, [has_receipts, ..]) = rest.split_first_chunk()? else { return None };
+        let [offset, age_ms, wait_ms] = [offset, age_ms, wait_ms].map(u64::from_be_bytes);
+        let attempt = u32::from_be_bytes(attempt);
+        Some(Self { session, attempt, offset, age_ms, wait_ms, has_receipts: *has_receipts != 0 })
     }
 
     #[must_use]
     pub fn payload(self) -> Vec<u8> {
-        let Self { session, attempt, offset, age_ms, has_receipts } = self;
-        [&session[..], &attempt.to_be_bytes(), &offset.to_be_bytes(), &age_ms.to_be_bytes(), &[has_receipts.into()]]
-            .concat()
+        let Self { session, attempt, offset, age_ms, wait_ms, has_receipts } = self;
+        let numbers = [offset, age_ms, wait_ms].map(u64::to_be_bytes);
+        [&session[..], &attempt.to_be_bytes(), numbers.as_flattened(), &[has_receipts.into()]].concat()
     }
 }
 
@@ -368,8 +372,18 @@ mod tests {
         Kind::Begin.encode(&begin.payload(), &mut wire);
         assert_eq!(wire, b"\x02\x00\x00\x06\x00\x00\x01\x02\x01t");
         assert_eq!(Begin::parse(&wire[HEADER_BYTES..]), Some(begin));
-        let identity = Identity { session: *b"0123456789abcdef", attempt: 1, offset: 2, age_ms: 3, has_receipts: true };
-        assert_eq!(identity.payload(), b"0123456789abcdef\0\0\0\x01\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x03\x01");
+        let identity = Identity {
+            session: *b"0123456789abcdef",
+            attempt: 1,
+            offset: 2,
+            age_ms: 3,
+            wait_ms: 4,
+            has_receipts: true,
+        };
+        assert_eq!(
+            identity.payload(),
+            b"0123456789abcdef\0\0\0\x01\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x04\x01"
+        );
         assert_eq!(Identity::parse(&identity.payload()), Some(identity));
         let names: Vec<String> = Kind::ALL.iter().map(|kind| format!("{}{kind:?}", *kind as u8)).collect();
         assert_eq!(

@@ -18,6 +18,8 @@ pub(crate) struct Position {
     /// No unanswered input was sent before this time, and none from the offset in `later` on before its time.
     oldest: Instant,
     later: Option<(u64, Instant)>,
+    /// When the last `Ack` that answered anything arrived.
+    answered_at: Instant,
     /// The last `Ack` that the member was told of.
     reported: u64,
 }
@@ -33,6 +35,7 @@ impl Default for Position {
             receipts_from: None,
             oldest: Instant::now(),
             later: None,
+            answered_at: Instant::now(),
             reported: 0,
         }
     }
@@ -40,9 +43,10 @@ impl Default for Position {
 
 impl Position {
     pub(crate) fn identity(&self) -> Identity {
-        let Self { session, attempt, start, unnamed_until, oldest, .. } = *self;
-        let age_ms = u64::try_from(oldest.elapsed().as_millis()).unwrap_or(u64::MAX);
-        Identity { session, attempt, offset: start, age_ms, has_receipts: unnamed_until <= start }
+        let Self { session, attempt, start, unnamed_until, oldest, answered_at, .. } = *self;
+        let [age_ms, wait_ms] =
+            [oldest, oldest.max(answered_at)].map(|at| u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX));
+        Identity { session, attempt, offset: start, age_ms, wait_ms, has_receipts: unnamed_until <= start }
     }
 
     /// Records that new input follows what was `sent`. Returns `answered` if the member should be told of it first.
@@ -56,7 +60,9 @@ impl Position {
             .then_some(answered)
     }
 
-    pub(crate) fn record_ack(&mut self, answered: u64) {
+    /// Records that further input is answered, and that some is not.
+    pub(crate) fn record_progress(&mut self, answered: u64) {
+        self.answered_at = Instant::now();
         if let Some((_, sent_at)) = self.later.take_if(|(offset, _)| *offset <= answered) {
             self.oldest = sent_at;
         }
@@ -105,7 +111,7 @@ mod tests {
         for sent in 0..100_u64 {
             position.record_input(sent, sent.saturating_sub(2));
             tokio::time::advance(Duration::from_secs(1)).await;
-            position.record_ack(sent.saturating_sub(1));
+            position.record_progress(sent.saturating_sub(1));
             assert!((sent.min(1) * 1_000 + 1_000..=5_000).contains(&position.identity().age_ms), "at {sent}");
         }
     }

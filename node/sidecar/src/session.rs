@@ -129,7 +129,9 @@ impl Session {
         if let Some(ticket) = self.next_ticket.take() {
             (self.lacks_ticket, self.ticket) = (ticket.is_empty(), ticket);
         }
-        self.position.record_ack(answered);
+        if answered > self.answered && unanswered > 0 {
+            self.position.record_progress(answered);
+        }
         (self.answered, self.is_amid_reply) = (answered, false);
         Ok(())
     }

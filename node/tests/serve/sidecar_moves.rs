@@ -195,18 +195,48 @@ fn a_refused_transaction_stays_refused_when_its_connection_is_pinned() {
 }
 
 #[test]
-fn a_pinned_connection_is_closed_rather_than_lose_what_its_transaction_has_set() {
-    let site = Site::new(ONE_SERVER, Member::port);
-    let clients = ["SELECT 2", "SUBSCRIBE news", "CLIENT SETNAME shop"].map(|request| {
-        let mut client = site.connect();
-        assert!(ask_all(&mut client, &format!("MULTI|{request}|EXEC")).starts_with("OK|QUEUED|["));
-        client
-    });
-    let mut unchanged = site.connect();
-    assert_eq!(ask_all(&mut unchanged, "WATCH k|MULTI|SELECT 2|DISCARD"), "OK|OK|QUEUED|OK");
+fn a_pinned_connection_keeps_what_its_transaction_has_set() {
+    let mut site = Site::new(ONE_SERVER, Member::port);
+    let mut clients = [site.connect(), Client::connect(site.member(3).port())];
+    for client in &mut clients {
+        let replies = ask_all(client, "HELLO 3|MULTI|SELECT 2|CLIENT SETNAME shop|SUBSCRIBE news|EXEC");
+        assert!(replies.ends_with("|[OK OK [subscribe news 1]]"), "{replies}");
+    }
     site.cluster.hand_over(ShardId(0));
-    clients.into_iter().for_each(|mut client| client.send("PING").expect_closed());
-    assert_eq!(unchanged.ask("SET k 1"), "OK");
+    site.move_to(4);
+    for client in &mut clients {
+        let info = client.ask("CLIENT INFO");
+        assert!([" name=shop ", " db=2 ", " sub=1 "].iter().all(|field| info.contains(field)), "{info}");
+    }
+}
+
+#[test]
+fn subscribers_get_each_keyspace_notification_once_while_the_primary_changes() {
+    let site = Site::new(ONE_SERVER, Member::port);
+    let mut writer = site.direct();
+    assert_eq!(writer.ask("CONFIG SET notify-keyspace-events E$"), "OK");
+    let has_setting =
+        |member: &Member| Client::connect(member.port()).ask("CONFIG GET notify-keyspace-events").contains('$');
+    until("the setting is known", || site.cluster.members.iter().all(has_setting));
+    let mut subscribers =
+        [site.connect(), Client::connect(site.member(1).port()), Client::connect(site.member(3).port())];
+    for (subscriber, request) in subscribers.iter_mut().zip(["SUBSCRIBE", "PSUBSCRIBE", "SUBSCRIBE"]) {
+        assert!(ask_all(subscriber, &format!("HELLO 3|{request} __keyevent@0__:set")).ends_with(" 1]"));
+        // A blocked subscriber reaches the next primary later.
+        subscriber.send("BLPOP nothing 0");
+    }
+    let count = std::thread::scope(|scope| {
+        let handovers = scope.spawn(|| site.cluster.hand_over(ShardId(0)));
+        let numbers = (0..).take_while(|number| *number < 100 || !handovers.is_finished());
+        numbers.inspect(|number| assert_eq!(writer.ask(&format!("SET {number} 1")), "OK")).count()
+    });
+    for subscriber in &mut subscribers {
+        let key = |_| subscriber.reply().rsplit([' ', ']']).nth(1).unwrap().parse::<usize>().unwrap();
+        let mut keys: Vec<_> = (0..count).map(key).collect();
+        keys.sort_unstable();
+        assert!(keys.into_iter().eq(0..count));
+        subscriber.expect_silence();
+    }
 }
 
 #[test]
@@ -345,4 +375,44 @@ fn a_cluster_client_sees_one_node_at_the_sidecar() {
     let nodes = client.ask("CLUSTER NODES");
     assert!(nodes.lines().count() == 1 && nodes.contains(&format!(" 127.0.0.1:{port}@")), "{nodes}");
     assert_eq!(ask_all(&mut client, "SET a 1|SET b 2|MGET a b|DBSIZE"), "OK|OK|[1 2]|2");
+}
+
+#[test]
+fn a_transaction_that_selects_a_database_survives_a_handover_at_any_moment() {
+    for shape in [ONE_SERVER, Shape { long_timeouts: true, ..SHAPE }] {
+        let mut site = Site::new(shape, Member::port);
+        for member in (1..=4).cycle().take(20) {
+            site.route_to(member);
+            std::thread::scope(|scope| {
+                let handover = scope.spawn(|| site.cluster.hand_over(ShardId(0)));
+                while !handover.is_finished() {
+                    let mut client = site.connect();
+                    assert_eq!(client.ask("MULTI"), "OK");
+                    client.send_bytes(b"SELECT 2\r\nEXEC\r\nINCR b\r\nDEL b\r\n");
+                    assert_eq!([(); 4].map(|()| client.reply()), ["QUEUED", "[OK]", "1", "1"]);
+                }
+            });
+        }
+    }
+}
+
+#[test]
+fn a_subscriber_that_is_far_behind_gets_each_message_once() {
+    let mut site = Site::new(ONE_SERVER, Member::port);
+    let mut publisher = site.direct();
+    let mut subscribers = [site.connect(), Client::connect(site.member(3).port())];
+    subscribers.iter_mut().for_each(|it| assert_eq!(it.ask("SUBSCRIBE news"), "[subscribe news 1]"));
+    let mut publish = |numbers: std::ops::Range<usize>| {
+        numbers.for_each(|number| drop(publisher.ask(&format!("PUBLISH news {number:03}{}", "x".repeat(100_000)))));
+    };
+    publish(0..150);
+    site.cluster.hand_over(ShardId(0));
+    site.leave_for(4);
+    publish(150..170);
+    // This outlasts the time for which a subscriber hears from two members.
+    std::thread::sleep(Duration::from_millis(2_500));
+    for subscriber in &mut subscribers {
+        (0..170).for_each(|number| assert_eq!(subscriber.reply()[..17], format!("[message news {number:03}")));
+        subscriber.expect_silence();
+    }
 }

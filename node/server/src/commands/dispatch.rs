@@ -10,6 +10,7 @@ use ringmaster_engine::{
 };
 use ringmaster_replica::{Access, Mono};
 use ringmaster_runtime::env::boot_now;
+use ringmaster_runtime::wire;
 
 use super::counting::{DispatchResult, count_error, count_refusal};
 use super::data::execute_data;
@@ -23,7 +24,7 @@ use super::session::{
 };
 use super::{audit, doubt, own_copy, pausing, rate_limit, sentinel};
 use crate::proxy::sidecar::greeting_in;
-use crate::proxy::upstream::DONE;
+use crate::proxy::upstream::{DONE, SESSION_STATE, mark_with};
 use crate::routing::scope::is_subscription_command;
 use crate::state::acl::{Acl, CommandId};
 use crate::state::audit::Action;
@@ -291,12 +292,16 @@ impl<'a> Request<'a> {
     }
 }
 
-/// Answers a request that is not in the command table: a sidecar's greeting, a member's note about its next request, a
+/// Answers a request that is not in the command table: a sidecar's greeting, a member's note or question, a
 /// Sentinel command, or an unknown one.
 #[cold]
 fn answer_unknown(thread: &Thread, session: &mut Session, args: &[&[u8]], reply: &mut ReplyBuf) -> RequestOutcome {
     if let Some(outcome) = doubt::take_marker(thread, session, args) {
         return outcome;
+    }
+    if session.peer.marks_replies && args == [SESSION_STATE] {
+        reply.raw(&mark_with(SESSION_STATE, &wire::encode(&session.state(reply.protocol())).unwrap_or_default()));
+        return RequestOutcome::Replied;
     }
     if audit::take_next_client(session, args) {
         return RequestOutcome::Replied;

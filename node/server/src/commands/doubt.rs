@@ -16,7 +16,7 @@ use crate::state::refusals::Refusal;
 use crate::state::thread::Thread;
 
 /// The errors that every attempt of a request gets, or after which it is tried again.
-const HARMLESS_ERRORS: [&[u8]; 4] = [b"-ERR wrong number", b"-ERR unknown", b"-CROSSSLOT", b"-THROTTLED"];
+const HARMLESS_ERRORS: [&[u8]; 4] = [b"-ERR wrong number", b"-ERR EXEC without MULTI", b"-CROSSSLOT", b"-THROTTLED"];
 
 /// What it takes to offer a request again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -76,7 +76,7 @@ fn repeat_of(request @ TxnCommand { spec, args }: TxnCommand<'_>) -> Repeat {
             is_any(&["get", "getuser", "len", "list", "users", "whoami"])
         }
         // Subscribers may get a message twice around a crash in any case.
-        ("publish" | "spublish", _) => true,
+        ("publish" | "pubsub" | "spublish", _) => true,
         (_, Handler::Session(command)) if is_subscription_command(command) => true,
         _ if is_repeatable(request) => true,
         _ if is_in_receipt(spec) => return Repeat::WithReceipt,
@@ -105,7 +105,7 @@ pub(super) fn take_marker(thread: &Thread, session: &mut Session, args: &[&[u8]]
     Some(RequestOutcome::Replied)
 }
 
-/// Disconnects the client if a request in doubt was refused before its receipt was looked for. The error, which begins
+/// Disconnects the client if a write in doubt was refused before its receipt was looked for. The error, which begins
 /// at `mark`, would claim that the request was not executed.
 #[cold]
 pub(crate) fn distrust_error(

@@ -15,6 +15,7 @@ use ringmaster_sidecar::frames::{Begin, Greeting, Kind, Purpose};
 
 use super::connection::Connection;
 use super::memcached;
+use crate::commands::moment::Moment;
 use crate::net::link::Link;
 use crate::net::stream::ClientStream;
 use crate::proxy::naming::Naming;
@@ -93,8 +94,10 @@ async fn run_session(
     port: Port,
 ) -> Result<bool, Refusal> {
     let client = Arc::clone(&registration.client);
+    // `Welcome` is not flushed yet.
+    let Moment { now, wall } = Moment::read();
     let Some(payload) = receive(thread, link, &client, |cx| link.poll_begin(cx)).await else { return Ok(false) };
-    let naming = Naming::new(link);
+    let naming = Naming::new(link, (now, wall));
     let Begin { doubtful_bytes, has_former, ticket } = Begin::parse(&payload).ok_or(Refusal::Ticket)?;
     let port_name = match &port {
         Port::Resp => "resp".to_owned(),

@@ -1,6 +1,6 @@
 //! Records the state that a client has set on its connection, so that it can be replayed at another member.
 //!
-//! The state is built from successful requests and confirmed subscriptions, and is converted back into requests.
+//! The member that executes the session builds the state. It is kept as the requests that set it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -68,7 +68,7 @@ pub(crate) struct ConnectionState {
 impl ConnectionState {
     /// Whether a command may change the connection's state. If so, the request must be recorded once it is answered.
     pub(crate) fn is_affected_by(name: &[u8]) -> bool {
-        matches!(name, b"auth" | b"client" | b"hello" | b"select")
+        matches!(name, b"auth" | b"client" | b"hello" | b"monitor" | b"select")
     }
 
     /// Whether a queued command may change the connection's state once EXEC runs it.
@@ -83,6 +83,8 @@ impl ConnectionState {
         match (lower(0).as_slice(), args) {
             (b"auth", [_, _]) => self.log_in(DEFAULT, args),
             (b"auth", [_, user, _]) => self.log_in(user, args),
+            // MONITOR shows the commands of one primary.
+            (b"monitor", _) => self.bind(),
             (b"select", _) => self.set(Setting::Database, args),
             (b"hello", [_, version, options @ ..]) => {
                 self.set(Setting::Protocol, &[b"HELLO", version]);
@@ -125,7 +127,20 @@ impl ConnectionState {
         self.set(Setting::User, auth);
     }
 
-    /// Like [`record`](Self::record), for a request that another member has answered.
+    /// Takes over what the primary says about the session, and keeps what only the forwarding member has set.
+    pub(crate) fn adopt(&mut self, mut reported: Self) {
+        // The primary knows no password for a login that was introduced to it.
+        let keeps_login = reported.user == self.user && !reported.settings.contains_key(&Setting::User);
+        let is_kept = |setting: &Setting| match setting {
+            Setting::User => keeps_login,
+            _ => !(Setting::Protocol..=Setting::Database).contains(setting),
+        };
+        reported.settings.extend(std::mem::take(&mut self.settings).into_iter().filter(|(it, _)| is_kept(it)));
+        *self = reported;
+    }
+
+    /// Like [`record`](Self::record), for a request that another member has answered. It stands in for that member's
+    /// report, which a primary of 0.4.0 does not send.
     pub(crate) fn record_forwarded(&mut self, args: &[&[u8]], acl: &Acl) {
         // Only the full name of a bucket has a zero byte.
         let bucket = |state: &Self| state.user.clone().filter(|user| user.contains(&0));
@@ -185,12 +200,12 @@ impl ConnectionState {
     }
 
     /// Makes the primary skip the messages that other members have published before `epoch`, and that may still be on
-    /// their way to it.
-    pub(crate) fn skip_messages_before(&mut self, epoch: Option<RingEpoch>) {
-        match epoch {
-            Some(epoch) => self.set(Setting::Since, &[b"CLIENT", b"FORWARDED", b"SINCE", epoch.to_string().as_bytes()]),
-            None => drop(self.settings.remove(&Setting::Since)),
-        }
+    /// their way to it. With `catches_up`, it first sends the keyspace notifications of its term so far.
+    pub(crate) fn skip_messages_before(&mut self, epoch: Option<RingEpoch>, catches_up: bool) {
+        let Some(epoch) = epoch else { return drop(self.settings.remove(&Setting::Since)) };
+        let missing = if catches_up { self.subscriptions.len() } else { 0 };
+        let [epoch, missing] = [epoch.to_string(), missing.to_string()];
+        self.set(Setting::Since, &[b"CLIENT", b"FORWARDED", b"SINCE", epoch.as_bytes(), missing.as_bytes()]);
     }
 
     /// Tells the primary that the client has a sidecar, and whether it has already moved to another member.

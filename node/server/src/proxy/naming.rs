@@ -6,27 +6,27 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ringmaster_engine::{CommandSpec, Flags, RequestName, UnixMs};
+use ringmaster_engine::{Flags, RequestName, UnixMs, lookup};
 use ringmaster_replica::Mono;
 use ringmaster_ring::{Acks, Feature, Ring};
-use ringmaster_runtime::env::{boot_now, wall_now_ms};
 use ringmaster_sidecar::frames::{DOUBTFUL_BYTES_MAX, Identity};
 
+use crate::net::input::Input;
 use crate::net::link::Link;
 use crate::state::following::follows;
 
 /// `NEXTNAME name` names the following request or transaction on a forwarded connection. It gets no reply.
 pub(crate) const NEXT_NAME: &[u8] = b"NEXTNAME";
 const MARKER_HEAD: &[u8] = b"*2\r\n$8\r\nNEXTNAME\r\n$49\r\n";
-/// By how much the wall clocks of two members may differ, plus the time that a frame may take.
+/// By how much the wall clocks of two members may differ.
 const CLOCK_MARGIN_MS: u64 = 1_000;
 
 /// Offsets count the link's input, as the sidecar has sent it.
 pub(crate) struct Naming {
     link: Rc<Link>,
     identity: Identity,
-    /// When the input in doubt was first sent, at the earliest.
-    pub(crate) sent_at: Mono,
+    /// When the first request in doubt may have begun to wait.
+    pub(crate) waits_since: Mono,
     in_doubt_since: UnixMs,
     /// The requests that begin before this offset are in doubt.
     doubt_end: Cell<u64>,
@@ -39,19 +39,23 @@ pub(crate) fn keeps_receipts(ring: &Ring) -> bool {
     ring.has(Feature::Receipts) && ring.settings.acks == Acks::InSync && !follows(ring)
 }
 
-pub(crate) fn may_write(spec: &CommandSpec) -> bool {
-    spec.flags.has(Flags::WRITE) || spec.flags.has(Flags::SCRIPT) || spec.name == "exec"
+/// Whether the input's current request may write.
+pub(crate) fn may_write(input: &Input) -> bool {
+    let spec = input.args().next().and_then(lookup);
+    spec.is_some_and(|spec| spec.flags.has(Flags::WRITE) || spec.flags.has(Flags::SCRIPT) || spec.name == "exec")
 }
 
 impl Naming {
-    /// Call it as soon as the link's `Begin` has arrived. `None` if the sidecar does not name its requests.
-    pub(crate) fn new(link: &Rc<Link>) -> Option<Self> {
+    /// `None` if the sidecar does not name its requests. The sidecar has measured its ages after `welcomed`, when this
+    /// member sent `Welcome`. The present time would be wrong if this member was paused since.
+    pub(crate) fn new(link: &Rc<Link>, welcomed: (Mono, UnixMs)) -> Option<Self> {
         let identity = link.identity()?;
+        let (now, UnixMs(wall_ms)) = welcomed;
         Some(Self {
             link: Rc::clone(link),
             identity,
-            sent_at: boot_now().minus(Duration::from_millis(identity.age_ms)),
-            in_doubt_since: UnixMs(wall_now_ms().saturating_sub(identity.age_ms).saturating_sub(CLOCK_MARGIN_MS)),
+            waits_since: now.minus(Duration::from_millis(identity.wait_ms)),
+            in_doubt_since: UnixMs(wall_ms.saturating_sub(identity.age_ms).saturating_sub(CLOCK_MARGIN_MS)),
             doubt_end: Cell::default(),
             has_waited: Cell::default(),
         })

@@ -52,8 +52,9 @@ use super::introduction::Introduction;
 use super::naming::write_marker;
 use super::sidecar::{Handover, Sidecar};
 use super::upstream::{
-    self, BACKLOG_BYTES_MAX, DIAL_TIMEOUT, Destination, READ_AHEAD_BYTES_MAX, RETRY, Reply, ReplyOptions, Upstream,
-    UpstreamError, UpstreamEvent, former_reply_timeout, free_if_empty, sleep_or_pending, tls_to_members,
+    self, BACKLOG_BYTES_MAX, DIAL_TIMEOUT, Destination, READ_AHEAD_BYTES_MAX, RETRY, Reply, ReplyOptions,
+    SESSION_STATE, Upstream, UpstreamError, UpstreamEvent, former_reply_timeout, free_if_empty, sleep_or_pending,
+    tls_to_members,
 };
 use crate::net::input::Input;
 use crate::net::requests::Requests;
@@ -111,6 +112,7 @@ pub(crate) async fn run(parts: Parts) -> Option<ResumedConnection> {
     let SessionTransfer { state, mode, begun, is_aborted, has_queued_state, subscriptions } = transfer;
     let in_transaction = begun.replies() > 0;
     let watches = state.has_lost_watch() || temporary.as_ref().is_some_and(|temporary| temporary.watches);
+    let last_primary = subscriptions.as_ref().filter(|here| here.began_at_primary).map(|_| thread.shared.holder);
     let overlap = subscriptions.map(|here| Overlap::with(None, Some(here)));
     if temporary.as_ref().is_none_or(|temporary| temporary.is_first) {
         thread.counters.forwarded().add(1);
@@ -136,6 +138,9 @@ pub(crate) async fn run(parts: Parts) -> Option<ResumedConnection> {
         in_transaction,
         is_queueing: in_transaction,
         has_queued_state,
+        may_have_changed: has_queued_state,
+        awaits_report: false,
+        last_primary,
         watches,
         ending: false,
         is_input_closed: false,
@@ -238,6 +243,12 @@ struct PinnedConnection {
     is_queueing: bool,
     /// The open transaction has a request that changes the connection's state.
     has_queued_state: bool,
+    /// A request that was read since the last question for the session's state may change it.
+    may_have_changed: bool,
+    /// The primary has yet to report the state that the last reply has left.
+    awaits_report: bool,
+    /// The last primary that has had the client's subscriptions.
+    last_primary: Option<Holder>,
     watches: bool,
     /// Nothing more is read.
     ending: bool,
@@ -276,7 +287,7 @@ impl PinnedConnection {
         let is_former =
             |upstream: &Upstream| primary.as_ref().is_some_and(|(holder, ..)| Some(*holder) != upstream.holder);
         if self.upstream.as_ref().is_some_and(is_former) {
-            if self.unsent > self.answered {
+            if self.awaits_primary() {
                 let ring = topology.as_deref().map(|it| &*it.ring);
                 let former = self.upstream.as_ref().and_then(|it| it.holder);
                 self.reply_timeout
@@ -291,6 +302,9 @@ impl PinnedConnection {
         if is_last_reply && closes_with_reply(&self.thread, &self.client, &mut self.input) {
             self.stream.cork();
             self.ending = true;
+        }
+        if self.unread_bytes() >= BACKLOG_BYTES_MAX {
+            self.overlap.iter_mut().for_each(Overlap::prolong);
         }
         self.write();
         self.checkpoint();
@@ -373,7 +387,9 @@ impl PinnedConnection {
         self.state.set_lost_watch(self.watches && self.temporary.is_none());
         let topology = self.thread.rings.newest();
         let resubscribes = self.state.is_subscribed() && self.temporary.is_none();
-        self.state.skip_messages_before(topology.as_ref().filter(|_| resubscribes).map(|topology| topology.ring.epoch));
+        let epoch = topology.as_ref().filter(|_| resubscribes).map(|topology| topology.ring.epoch);
+        let is_next_primary = self.last_primary.zip(primary.as_ref()).is_some_and(|(last, (next, ..))| last != *next);
+        self.state.skip_messages_before(epoch, is_next_primary);
         let Self { state, begun, answered, .. } = &*self;
         let pause = RETRY.saturating_mul(self.attempts);
         let pause = if self.sent.is_empty() { pause.min(RETRY_MAX) } else { pause.min(RETRY) };
@@ -405,8 +421,14 @@ impl PinnedConnection {
         }
         let former = self.upstream.take();
         let is_greeted = former.as_ref().is_some_and(Upstream::is_greeted);
-        if self.watches && self.thread.config.cluster_mode || is_greeted && self.state.is_bound() {
+        // The session of a client at the proxy port is at this member.
+        let is_bound = self.state.is_bound() && !self.temporary.as_ref().is_some_and(|it| it.is_dedicated);
+        if self.watches && self.thread.config.cluster_mode || is_greeted && is_bound {
             return ControlFlow::Break(());
+        }
+        self.awaits_report = false;
+        if is_greeted {
+            self.last_primary = former.as_ref().and_then(|former| former.holder);
         }
         if is_connected && is_greeted && self.state.is_subscribed() {
             self.end_overlap();
@@ -461,6 +483,11 @@ impl PinnedConnection {
         self.sent.len().saturating_sub(self.answered)
     }
 
+    /// Whether the primary owes a reply or a report.
+    fn awaits_primary(&self) -> bool {
+        self.unsent > self.answered || self.awaits_report
+    }
+
     fn read(&mut self) -> ControlFlow<()> {
         match self.stream.try_read_buf(self.input.read_buffer()) {
             Ok(count @ 1..) => {
@@ -511,6 +538,9 @@ impl PinnedConnection {
             };
             request.name.iter().for_each(|name| write_marker(name, requests));
             requests.extend_from_slice(in_time.as_ref().map_or(bytes, Requests::wire));
+            if request.is_reported {
+                requests.extend_from_slice(&[SESSION_STATE, b"\r\n"].concat());
+            }
             self.unsent = self.unsent.saturating_add(1);
         }
         ControlFlow::Continue(())
@@ -525,7 +555,7 @@ impl PinnedConnection {
             // The primary closed the connection after its last reply, because this member had closed the sending side.
             UpstreamEvent::Closed if self.is_input_closed && self.temporary.is_none() => self.end_with_replies(),
             // The outcome of the unanswered requests is unknown.
-            UpstreamEvent::Closed if self.unsent > self.answered => {
+            UpstreamEvent::Closed if self.awaits_primary() => {
                 self.abandon();
                 return ControlFlow::Break(());
             }
@@ -575,6 +605,7 @@ impl PinnedConnection {
                     }
                     // Drop the confirmation of a replayed subscription: the client has already received one.
                 }
+                Ok(Some(Reply::State(state))) => self.adopt(state),
                 Ok(Some(Reply::Withdrawn(request))) => self.take_back(&request),
                 Ok(Some(Reply::Moved)) if self.fail_temporary(Failure::NotPrimary) => return ControlFlow::Continue(()),
                 Ok(Some(Reply::Moved | Reply::Stalled)) => {
@@ -621,6 +652,6 @@ async fn former_event(overlap: &mut Option<Overlap>, waiting_bytes: usize) -> Op
     let Some(Overlap { upstream, ends, .. }) = overlap else { return std::future::pending().await };
     tokio::select! {
         arrived = upstream::event(upstream, waiting_bytes) => Some(arrived),
-        () = sleep_or_pending(ends) => None,
+        () = sleep_or_pending(ends), if waiting_bytes < BACKLOG_BYTES_MAX => None,
     }
 }

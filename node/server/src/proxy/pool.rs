@@ -442,7 +442,7 @@ async fn transfer(pool: &Pool, connection: &PooledConnection, upstream: Upstream
                     }
                 }
                 // Pooled connections have no subscriptions, no tracking and no blocking requests.
-                Ok(Some(Reply::Message(_) | Reply::Withdrawn(_))) => {}
+                Ok(Some(Reply::Message(_) | Reply::Withdrawn(_) | Reply::State(_))) => {}
                 Ok(Some(Reply::Moved | Reply::Ended)) => return End::NotExecuted,
                 Ok(Some(Reply::Stalled)) => return End::Stalled,
                 Err(UpstreamError::Greeting(why)) => return End::Refused(why),

@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering;
 use std::task::Context;
 use std::time::Duration;
 
-use ringmaster_engine::{ParseLimits, RequestName, lookup};
+use ringmaster_engine::{ParseLimits, RequestName};
 use ringmaster_replica::Mono;
 use ringmaster_runtime::env::{boot_now, wall_now_ms};
 use ringmaster_sidecar::frames::{Greeting, Kind};
@@ -164,7 +164,13 @@ impl Sidecar {
             self.tick(state);
         }
         // A failure shows when the link is read.
-        drop(self.link.poll_flush(cx));
+        if self.link.poll_flush(cx).is_pending()
+            && let Merge::DroppingCopies { until } = &mut state.merge
+            && !self.thread.shared.retirement.moves_clients()
+        {
+            // Copies may wait behind the output that the client has not read.
+            *until = boot_now().plus(OVERLAP);
+        }
     }
 
     /// Records whether a request may have changed the session's state.
@@ -184,9 +190,7 @@ impl Sidecar {
 
     /// The name of the input's current request, of `len` bytes, if it needs one.
     pub(crate) fn name_request(&self, input: &Input, len: usize) -> Option<RequestName> {
-        let naming = self.naming.as_ref()?;
-        let may_write = input.args().next().and_then(lookup).is_some_and(may_write);
-        naming.name(input.sent_offset(input.offset())?, may_write, input.unparsed() > len)
+        self.naming.as_ref()?.name(input.sent_offset(input.offset())?, may_write(input), input.unparsed() > len)
     }
 
     /// Records that the input's current request has blocked at its primary.

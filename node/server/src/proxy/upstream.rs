@@ -17,6 +17,7 @@ use ringmaster_ring::frames::{InvalidReply, ReplyFramer};
 use ringmaster_ring::{Holder, Ring, TlsUse};
 use ringmaster_runtime::env::configure_socket;
 use ringmaster_runtime::peer::keys::MemberConnector;
+use ringmaster_runtime::wire;
 use tokio::net::TcpStream;
 use tokio::time::Sleep;
 
@@ -44,6 +45,9 @@ pub(crate) const RAW: &[u8] = b"RAW ";
 /// Starts a mark that takes the place of a blocked request's reply: the request was not executed, and no longer waits.
 /// Any remaining bytes are the request as it has to be sent again. Only a client with a sidecar gets it.
 pub(crate) const WITHDRAWN: &[u8] = b"WITHDRAWN ";
+/// A request, and the start of the mark that answers it with the session's encoded state. That is `None` if it cannot
+/// be transferred.
+pub(crate) const SESSION_STATE: &[u8] = b"SESSIONSTATE";
 /// Asks the primary to withdraw the blocked request before it. If that was answered, it is just an empty line.
 pub(crate) const WITHDRAW: &[u8] = b"\r\n";
 
@@ -134,6 +138,8 @@ pub(crate) enum Reply {
     Ended,
     /// See [`WITHDRAWN`].
     Withdrawn(Vec<u8>),
+    /// See [`SESSION_STATE`].
+    State(Option<Box<ConnectionState>>),
 }
 
 /// How to pass replies on to the client.
@@ -330,6 +336,9 @@ impl Upstream {
                 Frame::Mark if let Some(bytes) = content_of(&self.message, RAW) => to_client.extend_from_slice(bytes),
                 Frame::Mark if let Some(request) = content_of(&self.message, WITHDRAWN) => {
                     break Some(Reply::Withdrawn(request.to_vec()));
+                }
+                Frame::Mark if let Some(state) = content_of(&self.message, SESSION_STATE) => {
+                    break Some(Reply::State(wire::decode(state).unwrap_or_default()));
                 }
                 Frame::Message => break Some(Reply::Message(std::mem::take(&mut self.message))),
                 Frame::Greeting => self.count_greeting_reply(),

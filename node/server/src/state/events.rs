@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use ringmaster_engine::{Cause, KeyChange, KeyChanges, KeyEvent};
-use ringmaster_ring::{BUCKET_DATABASES, Database, Seq};
+use ringmaster_replica::Access;
+use ringmaster_ring::{BUCKET_DATABASES, Database, Seq, ShardEpoch};
 use ringmaster_runtime::bus::{Message, Scope};
 use ringmaster_runtime::feed::{Announcer, Event, Followers, Listeners, Namespace, Topic};
 use ringmaster_source::{BARRIER_CHANNEL, EVENTS_LOST};
@@ -53,6 +54,7 @@ impl Shared {
             return;
         }
         let shared = Arc::downgrade(&self);
+        let term = (!self.engine.cluster_mode).then(|| self.gate.ticket(Access::Write).epoch);
         self.outbox.hold(due, notified.bytes() + size_of_val(for_followers.as_slice()), move |outcome| {
             let Some(shared) = shared.upgrade() else { return };
             for (namespace, event) in for_followers {
@@ -60,7 +62,7 @@ impl Shared {
             }
             for changed in notified.iter().filter(|_| outcome == Outcome::Committed) {
                 let publish =
-                    |channel: &[u8], payload: &[u8]| shared.pubsub.notify(changed.db.bucket(), channel, payload);
+                    |channel: &[u8], payload: &[u8]| shared.pubsub.notify(term, changed.db.bucket(), channel, payload);
                 shared.notifications.notify(&changed, publish);
             }
         });
@@ -118,7 +120,7 @@ impl Shared {
         let token = token.to_vec();
         self.outbox.hold(self.outbox.due(self.engine.log().end().seq), token.len(), move |outcome| {
             if outcome == Outcome::Committed {
-                pubsub.notify(None, BARRIER_CHANNEL.as_bytes(), &token);
+                pubsub.notify(None, None, BARRIER_CHANNEL.as_bytes(), &token);
             }
         });
     }
@@ -126,8 +128,14 @@ impl Shared {
 
 impl PubSub {
     /// Sends a keyspace notification to this member's subscribers, and to those at the proxy ports of other members.
-    fn notify(&self, namespace: Namespace, channel: &[u8], payload: &[u8]) {
+    /// `term` is set if subscribers follow the primary, and so may have to catch up.
+    fn notify(&self, term: Option<ShardEpoch>, namespace: Namespace, channel: &[u8], payload: &[u8]) {
         let number = Some(self.next_number());
+        let _while_sending = term.map(|term| {
+            let mut first = self.first_notifications.lock();
+            first.keep(term, namespace, [channel, payload], number);
+            first
+        });
         self.send(namespace, Scope::Ring, [channel, payload], number, |_| true);
         let event = || Event::Notification { channel: channel.to_vec(), payload: payload.to_vec(), number };
         self.followers.send(namespace, Topic::Notifications, event);

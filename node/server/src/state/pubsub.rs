@@ -5,6 +5,7 @@
 //! `Bus`.
 
 pub(crate) mod carry;
+mod catch_up;
 pub(crate) mod duplicates;
 pub(crate) mod mirror;
 pub(crate) mod push;
@@ -16,7 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use mirror::{Mirror, Update};
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 pub(crate) use push::{push_head, subscription_of};
 use ringmaster_engine::matches_glob;
 use ringmaster_ring::Buckets;
@@ -49,6 +50,7 @@ pub(crate) struct PubSub {
     pub(crate) announcer: Arc<Announcer>,
     pub(crate) followers: Followers,
     pub(crate) mirror: Mirror,
+    pub(super) first_notifications: Mutex<catch_up::FirstNotifications>,
 }
 
 /// Which subscribers a client's PUBLISH and PUBSUB count.
@@ -76,6 +78,7 @@ impl Default for PubSub {
             announcer: Arc::default(),
             followers: Followers::default(),
             mirror: Mirror::default(),
+            first_notifications: Mutex::default(),
         }
     }
 }

@@ -112,7 +112,8 @@ const HELP: &[&str] = &[
 /// - `CLIENT FORWARDED REPLAY user address proof`: the requests up to `CLIENT FORWARDED LIVE` repeat the client's
 ///   settings. They need no permission, since the client may have made them as another user.
 /// - `CLIENT FORWARDED LOSTWATCH`: the client has watched keys at a former primary.
-/// - `CLIENT FORWARDED SINCE epoch`: the client has subscribed at a former primary, before this epoch of the ring.
+/// - `CLIENT FORWARDED SINCE epoch [count]`: the client has subscribed at a former primary, before this epoch of the
+///   ring. Its next `count` subscriptions first get the keyspace notifications that they have missed.
 /// - `CLIENT FORWARDED SIDECAR`: the client has a sidecar. Its messages are numbered, and its blocked requests can be
 ///   withdrawn.
 /// - `CLIENT FORWARDED LEAVING`: that client has moved to another member, so its subscriptions do not count.
@@ -143,6 +144,7 @@ fn forwarded(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     }
     if call.arg(2).eq_ignore_ascii_case(b"since") {
         call.session.client.mail.since_epoch.store(parse(call.arg(3)).unwrap_or(0), Ordering::Relaxed);
+        call.session.late_subscriptions = parse(call.arg(4)).filter(|_| call.session.peer.is_replaying).unwrap_or(0);
     }
     call.session.peer.is_proxied |= call.arg(2).eq_ignore_ascii_case(b"proxied");
     call.session.client.mail.is_proxied.store(call.session.peer.is_proxied, Ordering::Relaxed);

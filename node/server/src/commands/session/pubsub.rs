@@ -172,7 +172,13 @@ pub(super) fn subscribe(call: &mut Call<'_>, kind: Kind, reply: &mut ReplyBuf) -
     subscriptions.began_at_primary |= is_primary;
     let (confirmation, _) = kind.confirmations();
     for name in call.args.iter().skip(1) {
-        subscriptions.add(kind, name);
+        if let Some(others) = session.late_subscriptions.checked_sub(1) {
+            session.late_subscriptions = others;
+            let term = call.thread.shared.gate.ticket(Access::Write).epoch;
+            pubsub.catch_up(term, client, (kind, name), || subscriptions.add(kind, name));
+        } else {
+            subscriptions.add(kind, name);
+        }
         confirm(confirmation, Some(name), subscriptions.count(kind), reply);
     }
     // The users may have changed after the ACL check but before the client was registered as a subscriber. Wake it to

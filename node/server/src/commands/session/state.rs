@@ -74,6 +74,8 @@ pub(crate) struct Session {
     pub(crate) one_node: Option<Box<SocketAddr>>,
     /// A request may have changed the state that a ticket holds.
     pub(crate) is_changed: bool,
+    /// How many of the next subscriptions come from a former primary.
+    pub(super) late_subscriptions: u32,
 }
 
 /// How the client reaches this member: directly, at the proxy port, or through another member.
@@ -218,6 +220,7 @@ impl Session {
             greeting: None,
             one_node: None,
             is_changed: false,
+            late_subscriptions: 0,
         }
     }
 

@@ -53,11 +53,17 @@ impl Session {
         })
     }
 
+    /// The login, the settings, the tracking and the subscriptions. `None` if they cannot be transferred.
+    pub(crate) fn state(&self, protocol: Protocol) -> Option<ConnectionState> {
+        let mut state = self.settings(protocol)?;
+        self.add_listening(&mut state)?;
+        Some(state)
+    }
+
     /// All of the state, for a ticket. `None` if it cannot be transferred.
     pub(crate) fn snapshot(&self, protocol: Protocol) -> Option<Snapshot> {
-        let mut state = self.settings(protocol)?;
+        let mut state = self.state(protocol)?;
         state.set_lost_watch(self.ties().is_watching);
-        self.add_listening(&mut state)?;
         let open = self.transaction.as_deref();
         Some(Snapshot {
             state,

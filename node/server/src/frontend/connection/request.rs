@@ -13,6 +13,7 @@ use crate::commands::session::RequestOutcome;
 use crate::commands::{audit, dispatch, doubt};
 use crate::net::link::OVERLAP;
 use crate::proxy::connection_state::ReplyMode;
+use crate::proxy::naming::may_write;
 use crate::proxy::upstream::{NOT_PRIMARY, UNANSWERABLE};
 use crate::state::flush::PendingFlush;
 use crate::state::thread::Thread;
@@ -50,7 +51,7 @@ impl Connection {
             input.consume(len);
             return true;
         };
-        if session.request.is_in_doubt() {
+        if session.request.is_in_doubt() && may_write(input) {
             outcome = doubt::distrust_error(thread, session, outcome, (replies.buf(), mark));
         }
         if session.peer.is_shared() {

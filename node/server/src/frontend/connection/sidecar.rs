@@ -43,7 +43,7 @@ impl Connection {
         doubt::last_write(session, doubtful)?.map(|offset| sidecar.doubt_through(offset)).transpose()?;
         if let Some((naming, (_, args))) = sidecar.naming.as_ref().zip(split_requests(doubtful).next()) {
             let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
-            connection.waits_until = end_of_wait(&args, naming.sent_at).map(|until| (0, Some(until)));
+            connection.waits_until = end_of_wait(&args, naming.waits_since).map(|until| (0, Some(until)));
         }
         connection.input.read_buffer().extend(input);
         connection.run().await;

@@ -1,12 +1,14 @@
 //! Tracks how a forwarded client's requests affect its later ones. The connection needs this to resend a request, or to
 //! send the next one to another member.
 //!
-//! The requests and their replies update the list of requests in flight, and the client's connection state.
+//! The replies show where transactions and watches begin and end. All other state is the primary's, which is asked for
+//! it after each request that may have changed it.
 
 use std::sync::atomic::Ordering;
 
 use ringmaster_engine::{CommandSpec, Flags, Protocol, RequestName, lookup};
 use ringmaster_replica::Mono;
+use ringmaster_ring::Feature;
 use ringmaster_runtime::env::boot_now;
 
 use super::sidecar::WithSidecar;
@@ -14,6 +16,8 @@ use super::time_left::{end_of_wait, timeout_of};
 use super::{PinnedConnection, SENT_MAX};
 use crate::net::requests::Requests;
 use crate::proxy::connection_state::{ConnectionState, ReplyMode};
+use crate::proxy::naming::NEXT_NAME;
+use crate::proxy::upstream::SESSION_STATE;
 use crate::state::retirement::closes_at_ping;
 use crate::state::retirement::moving::{Notifications, push_before};
 
@@ -25,6 +29,8 @@ pub(super) struct Request {
     /// `CLIENT REPLY` suppresses the reply to this request.
     pub(super) is_silent: bool,
     pub(super) name: Option<Box<RequestName>>,
+    /// The primary is asked for the session's state after this request.
+    pub(super) is_reported: bool,
 }
 
 /// A request's effect on later requests, once it is answered.
@@ -74,7 +80,9 @@ impl PinnedConnection {
                                 self.mode = ReplyMode::On;
                             }
                             let name = self.name_request(len).map(Box::new);
-                            self.sent.push_back(Request { offset: self.input.offset(), len, effect, is_silent, name });
+                            let is_reported = self.needs_report(&effect);
+                            let offset = self.input.offset();
+                            self.sent.push_back(Request { offset, len, effect, is_silent, name, is_reported });
                         }
                     }
                     self.input.consume(len);
@@ -92,7 +100,13 @@ impl PinnedConnection {
 
     /// Determines the current request's effect. Returns `None` if the request gets no reply, as for an empty line.
     fn classify(&mut self, now: Mono) -> Option<Effect> {
-        let spec = lookup(self.input.args().next()?);
+        let name = self.input.args().next()?;
+        if [NEXT_NAME, SESSION_STATE].contains(&name) {
+            // The primary would take it for this member's own.
+            self.ending = true;
+            return None;
+        }
+        let spec = lookup(name);
         let shared = &self.thread.shared;
         shared.clock.record_use(now);
         if let Some(spec) = spec {
@@ -110,12 +124,6 @@ impl PinnedConnection {
             b"unwatch" => Effect::Unwatches,
             b"reset" => Effect::Resets,
             b"quit" => Effect::Quits,
-            b"monitor" => {
-                // MONITOR shows the commands of this particular primary.
-                self.state.bind();
-                self.sidecar.iter().for_each(WithSidecar::record_change);
-                Effect::Nothing
-            }
             name if ConnectionState::is_affected_by(name) => {
                 let args: Vec<Vec<u8>> = self.input.args().map(<[u8]>::to_vec).collect();
                 match args.as_slice() {
@@ -134,6 +142,29 @@ impl PinnedConnection {
                 if may_wait && !self.is_queueing { Effect::Waits(self.end_of_wait()) } else { Effect::Nothing }
             }
         })
+    }
+
+    /// Whether to ask the primary for the session's state after the current request.
+    fn needs_report(&mut self, effect: &Effect) -> bool {
+        self.may_have_changed |= match effect {
+            // It holds for one request, and some clients send it before each read.
+            Effect::SetsState(args) if args.get(1).is_some_and(|it| it.eq_ignore_ascii_case(b"caching")) => {
+                self.is_queueing
+            }
+            _ => matches!(effect, Effect::SetsState(_) | Effect::Resets),
+        };
+        let is_supported = || self.thread.shared.engine.has_feature(Feature::SessionReports);
+        !self.is_queueing && std::mem::take(&mut self.may_have_changed) && self.temporary.is_none() && is_supported()
+    }
+
+    /// Takes over the state that the primary has reported.
+    pub(super) fn adopt(&mut self, reported: Option<Box<ConnectionState>>) {
+        self.awaits_report = false;
+        match reported {
+            Some(reported) => self.state.adopt(*reported),
+            None => self.state.bind(),
+        }
+        self.sidecar.iter().for_each(WithSidecar::record_change);
     }
 
     /// Writes the `MOVING` push ahead of the reply to the current request, if it is due.
@@ -204,6 +235,7 @@ impl PinnedConnection {
         }
         let Some(request) = self.sent.get_mut(self.answered) else { return };
         let effect = std::mem::replace(&mut request.effect, Effect::Nothing);
+        self.awaits_report = std::mem::take(&mut request.is_reported);
         let mut ends = false;
         let keeps_caching = matches!(effect, Effect::SetsState(_));
         if let Some(sidecar) = &mut self.sidecar {
@@ -220,7 +252,7 @@ impl PinnedConnection {
             Effect::EndsTransaction { is_exec } => {
                 ends = true;
                 self.watches = false;
-                // Which changes EXEC has applied is unknown, so the state can no longer be replayed.
+                // Until the primary reports it, it is unknown which changes EXEC has applied.
                 if self.has_queued_state && is_exec && !is_error {
                     self.state.bind();
                 }

@@ -18,9 +18,10 @@ impl PinnedConnection {
         if !is_due || is_tied() || self.is_input_closed {
             return ControlFlow::Continue(false);
         }
-        if self.sent.is_empty() {
+        let must_wait = !self.sent.is_empty() || self.awaits_report;
+        if !must_wait {
             self.leave_primary(true)?;
         }
-        ControlFlow::Continue(!self.sent.is_empty())
+        ControlFlow::Continue(must_wait)
     }
 }

@@ -8,7 +8,7 @@ use std::pin::Pin;
 
 use ringmaster_replica::Mono;
 use ringmaster_runtime::env::boot_now;
-use tokio::time::Sleep;
+use tokio::time::{Instant, Sleep};
 
 use crate::net::link::OVERLAP;
 use crate::proxy::upstream::Upstream;
@@ -38,6 +38,11 @@ impl Overlap {
     /// Starts the overlap's timer, once the next primary has the subscriptions.
     pub(super) fn end_soon(&mut self) {
         self.ends.get_or_insert_with(|| Box::pin(tokio::time::sleep(OVERLAP)));
+    }
+
+    /// Starts the timer again, because the client is so far behind that neither member was read.
+    pub(super) fn prolong(&mut self) {
+        self.ends.iter_mut().for_each(|ends| ends.as_mut().reset(Instant::now() + OVERLAP));
     }
 
     /// Stops reading from the former primary, and returns the held messages that it has not sent. A second call returns

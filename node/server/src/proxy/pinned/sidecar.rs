@@ -159,7 +159,8 @@ impl PinnedConnection {
     }
 
     fn is_between_replies(&self) -> bool {
-        self.to_client.is_empty() && !self.ending && !self.upstream.as_ref().is_some_and(Upstream::is_amid_reply)
+        let is_amid_reply = self.awaits_report || self.upstream.as_ref().is_some_and(Upstream::is_amid_reply);
+        self.to_client.is_empty() && !self.ending && !is_amid_reply
     }
 
     /// The session's state after the requests that are answered.
