@@ -20,7 +20,7 @@ pub use cli::run;
 pub use options::{Options, OptionsError, Policy, StorageSync};
 pub use ringmaster_cluster::{bus, consensus, control, export, peer};
 pub use ringmaster_runtime::log::LogFormat;
-pub use ringmaster_runtime::stats::ClientStats;
+pub use ringmaster_runtime::stats::{ClientStats, SampleValue};
 pub use ringmaster_runtime::{env, heap, wire};
 pub use ringmaster_server as serve;
 pub use ringmaster_tls::{Certificate, CertificateFiles, CertificateProblem};

@@ -329,21 +329,33 @@ impl Client {
         assert_eq!(String::from_utf8_lossy(&rest), "");
     }
 
+    /// Like [`Self::reply`], but returns `None` if the connection ends first.
+    pub fn reply_unless_closed(&mut self) -> Option<String> {
+        self.receive(Instant::now() + TIMEOUT).ok().map(|reply| reply.expect("a reply in time"))
+    }
+
     fn reply_until(&mut self, deadline: Instant) -> Option<String> {
+        self.receive(deadline).expect("an open connection")
+    }
+
+    fn receive(&mut self, deadline: Instant) -> std::io::Result<Option<String>> {
         loop {
             if let Some((text, used)) = parse(&self.read) {
                 self.read.drain(..used);
-                return Some(text);
+                return Ok(Some(text));
             }
-            let left = deadline.checked_duration_since(Instant::now()).filter(|left| !left.is_zero())?;
+            let left = deadline.saturating_duration_since(Instant::now());
+            if left.is_zero() {
+                return Ok(None);
+            }
             self.stream.set_read_timeout(Some(left)).unwrap();
             let mut buffer = [0; 64 << 10];
             match self.stream.read(&mut buffer) {
-                Ok(0) => panic!("the connection was closed"),
+                Ok(0) => return Err(std::io::ErrorKind::UnexpectedEof.into()),
                 Ok(count) => self.read.extend_from_slice(&buffer[..count]),
                 Err(error) if matches!(error.kind(), std::io::ErrorKind::WouldBlock | std::io::ErrorKind::TimedOut) => {
                 }
-                Err(error) => panic!("{error}"),
+                Err(error) => return Err(error),
             }
         }
     }

@@ -62,6 +62,8 @@ pub struct Shape {
     /// Whether each server is attached to its control plane. If not, each has its own users and settings.
     pub is_attached: bool,
     pub cluster_mode: bool,
+    /// See [`ServeConfig::moves_after_requests`].
+    pub moves_after_requests: Option<u64>,
 }
 
 pub const SHAPE: Shape = Shape {
@@ -74,6 +76,7 @@ pub const SHAPE: Shape = Shape {
     long_timeouts: false,
     is_attached: true,
     cluster_mode: true,
+    moves_after_requests: None,
 };
 
 impl Member {
@@ -162,6 +165,7 @@ impl Member {
         let guest_port = free_port();
         let config = ServeConfig {
             cluster_mode: shape.cluster_mode,
+            moves_after_requests: shape.moves_after_requests,
             client_port: port,
             proxy_port: ProxyPort::At(0),
             guest_port: Some(guest_port),
