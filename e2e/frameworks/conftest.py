@@ -2,6 +2,7 @@
 program; FRAMEWORKS, the folder of libraries that `run` made; or CLUSTER_PORT and PORT, servers that run already: against Valkey the same
 tests show what is expected."""
 
+import contextlib
 import os
 import pathlib
 import subprocess
@@ -147,3 +148,15 @@ def site(standalone):
 
 def environment(variables):
     return {**os.environ, **{name: str(value) for name, value in variables.items()}}
+
+
+@pytest.fixture
+def started():
+    """Passes its argument through, and ends it after the test."""
+    with contextlib.ExitStack() as stack:
+
+        def add(running):
+            stack.callback(running.end)
+            return running
+
+        yield add

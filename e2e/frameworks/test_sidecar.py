@@ -90,18 +90,6 @@ class Publisher(threading.Thread):
         self.join()
 
 
-@pytest.fixture
-def started():
-    """Passes its argument through, and ends it after the test."""
-    with contextlib.ExitStack() as stack:
-
-        def add(running):
-            stack.callback(running.end)
-            return running
-
-        yield add
-
-
 def maintain(playground, rounds, shards=()):
     def has_shards(count):
         primaries = sum(member.role == "Primary" for member in playground.members())

@@ -50,8 +50,8 @@ fn nothing_fails_in_a_drain_and_a_rolling_update() {
 }
 
 #[test]
-fn readers_continue_and_no_write_runs_twice_after_a_crash_and_with_a_silent_node() {
-    run_test("readers_continue_and_no_write_runs_twice_after_a_crash_and_with_a_silent_node", |fixture| async move {
+fn no_request_fails_in_a_crash_and_with_a_silent_node() {
+    run_test("no_request_fails_in_a_crash_and_with_a_silent_node", |fixture| async move {
         fixture.require_node_access()?;
         let cache = create(&fixture, json!({ "shards": 1, "clusterMode": false })).await?;
         start_pods(&fixture, &[]).await?;
@@ -71,12 +71,11 @@ fn readers_continue_and_no_write_runs_twice_after_a_crash_and_with_a_silent_node
                 node_tool(&fixture.settings.root, &["unpause", node]).await?;
             }
             let mut report = report?;
-            ensure!(["reader", "fresh reader"].iter().all(|kind| report["failures"][kind].is_null()), "{report}");
-            // After a crash, a job that was being taken may be lost, and messages may be missed or repeated.
-            for (count, name) in [("missing", "jobs"), ("missing", "messages"), ("repeated", "messages")] {
-                report[count].as_object_mut().and_then(|counts| counts.remove(name));
+            // After a crash, messages may be missed or repeated.
+            for count in ["missing", "repeated"] {
+                report[count].as_object_mut().and_then(|counts| counts.remove("messages"));
             }
-            ensure!(report["missing"] == json!({}) && report["repeated"] == json!({}), "{report}");
+            ensure!(["failures", "missing", "repeated"].iter().all(|what| report[what] == json!({})), "{report}");
             cache.wait_settled(TIMEOUT).await?;
         }
         finish(&cache).await
@@ -102,15 +101,18 @@ fn a_job_with_the_sidecar_finishes_and_a_sharded_cluster_drains_without_it() {
 }
 
 #[test]
-fn members_of_the_last_release_get_plain_bytes() {
-    run_test("members_of_the_last_release_get_plain_bytes", |fixture| async move {
+fn the_sidecar_and_the_members_may_each_be_of_the_last_release() {
+    run_test("the_sidecar_and_the_members_may_each_be_of_the_last_release", |fixture| async move {
         let Some(release) = &fixture.settings.newest_release else { bail!("{SKIPPED}: E2E_RELEASED names no release") };
-        let spec = json!({ "shards": 1, "clusterMode": false, "image": release.chart.node_image });
-        let cache = create(&fixture, spec).await?;
-        start_pods(&fixture, &["--image", &fixture.settings.node_image]).await?;
-        let report = observe(&fixture, &cache, "3", "old members", async { Ok(()) }).await?;
-        ensure!(["failures", "missing", "repeated"].iter().all(|what| report[what] == json!({})), "{report}");
-        finish(&cache).await
+        let [old, new] = [&release.chart.node_image, &fixture.settings.node_image];
+        for (members, sidecar, name) in [(old, new, "old members"), (new, old, "old sidecars")] {
+            let cache = create(&fixture, json!({ "shards": 1, "clusterMode": false, "image": members })).await?;
+            start_pods(&fixture, &["--image", sidecar]).await?;
+            let report = observe(&fixture, &cache, "3", name, drain_primary(&fixture, &cache, name)).await?;
+            ensure!(["failures", "missing", "repeated"].iter().all(|what| report[what] == json!({})), "{report}");
+            finish(&cache).await?;
+        }
+        Ok(())
     });
 }
 
@@ -118,31 +120,49 @@ fn members_of_the_last_release_get_plain_bytes() {
 fn the_chart_injects_the_container_that_the_plugin_prints() {
     run_test("the_chart_injects_the_container_that_the_plugin_prints", |fixture| async move {
         let cache = create(&fixture, json!({ "shards": 1, "memcached": true })).await?;
-        let patch = run(plugin()?, &["sidecar", NAME, "-n", NAMESPACE]).await?;
-        let printed = serde_yaml::from_str::<Value>(&patch)?["spec"]["template"]["spec"]["initContainers"].take();
-        let admitted = async |metadata: Value, init_containers: &Value| {
+        let print = async |options: &[&str]| {
+            let patch =
+                run(plugin()?, &[&["sidecar", NAME, "-n", NAMESPACE, "--limits=cpu=1"], options].concat()).await?;
+            anyhow::Ok(serde_yaml::from_str::<Value>(&patch)?["spec"]["template"]["spec"].take())
+        };
+        let printed = print(&[]).await?;
+        // The default namespace admits pods that are not restricted.
+        let admitted_in = async |namespace, metadata: Value, fields: &Value| {
             let mut pod = json!({ "apiVersion": "v1", "kind": "Pod", "metadata": metadata });
             (pod["metadata"]["name"], pod["spec"]) = (json!("labelled"), fixture.restricted_pod("application"));
-            pod["spec"]["initContainers"] = init_containers.clone();
-            let arguments = ["-n", NAMESPACE, "create", "--dry-run=server", "-o", "json", "-f", "-"];
+            fields.as_object().into_iter().flatten().for_each(|(name, value)| pod["spec"][name] = value.clone());
+            let arguments = ["-n", namespace, "create", "--dry-run=server", "-o", "json", "-f", "-"];
             let pod = run_with_input("kubectl", &arguments, &pod.to_string()).await?;
             anyhow::Ok(serde_json::from_str::<Value>(&pod)?["spec"].take())
         };
+        let admitted = async |metadata, fields: &Value| admitted_in(NAMESPACE, metadata, fields).await;
         let expected = admitted(json!({}), &printed).await?;
         let mut labelled = json!({ "labels": { LABEL: NAME } });
-        fixture.install(&fixture.settings.chart(), &["--set", "sidecarInjection.enabled=true"]).await?;
+        let values = "sidecarInjection.enabled=true,sidecarInjection.resources.limits.cpu=1";
+        fixture.install(&fixture.settings.chart(), &["--set", values]).await?;
         wait_for("a labelled pod to get the sidecar", Duration::from_secs(20), || async {
             let injected = admitted(labelled.clone(), &Value::Null).await?;
             Ok(if injected == expected { Ok(()) } else { Err(format!("{injected} is not {expected}")) })
         })
         .await?;
         ensure!(admitted(labelled.clone(), &printed).await? == expected, "a pod got a second sidecar");
+        let as_root =
+            admitted_in("default", labelled.clone(), &json!({ "securityContext": { "runAsUser": 0 } })).await?;
+        let context = |pod: &Value| pod["initContainers"][0]["securityContext"].clone();
+        ensure!(context(&as_root) == context(&print(&["--run-as-user=65532"]).await?), "{as_root}");
+        wait_for("a pod with hostNetwork to be refused", Duration::from_secs(20), || async {
+            let outcome = admitted_in("default", labelled.clone(), &json!({ "hostNetwork": true })).await;
+            let outcome = format!("{outcome:?}");
+            Ok(if outcome.contains("hostNetwork gets no sidecar") { Ok(()) } else { Err(outcome) })
+        })
+        .await?;
         ensure!(
             admitted(json!({}), &Value::Null).await?["initContainers"].is_null(),
             "a pod without the label got one"
         );
         labelled["annotations"] = json!({ "ringmaster.dev/sidecar-tls-secret": "trusted" });
-        let pod = admitted(labelled, &json!([fixture.restricted_pod("migrations")["containers"][0]])).await?;
+        let migrations = json!({ "initContainers": fixture.restricted_pod("migrations")["containers"] });
+        let pod = admitted(labelled, &migrations).await?;
         let sidecar = &pod["initContainers"][0];
         ensure!(
             sidecar["args"][1] == "--tls=/etc/ringmaster/tls" && sidecar["volumeMounts"][0]["name"] == "ringmaster",
