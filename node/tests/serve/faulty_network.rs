@@ -67,7 +67,8 @@ impl FaultySite {
                 let mut greeting = [0; 64];
                 let is_watch = sidecar.peek(&mut greeting).is_ok() && greeting.windows(5).any(|word| word == b"watch");
                 let mut links = links.lock().unwrap();
-                links.extend(Some(Link::start(sidecar, member)).filter(|_| !is_watch));
+                let link = Link::start(sidecar, member);
+                links.extend((!is_watch).then_some(link));
             }
         });
         assert_eq!(site.direct().ask("DEL a b"), "0");
