@@ -20,7 +20,8 @@ const EFFECTS_PER_STEP: usize = 4_096;
 #[derive(Clone, Copy)]
 struct FirstKey<'c> {
     key: Key<'c>,
-    is_only_effect: bool,
+    /// No other effect follows, except a receipt.
+    is_only_key: bool,
 }
 
 impl Engine {
@@ -65,7 +66,9 @@ impl Engine {
     fn first_key<'c>(&self, content: &'c [u8]) -> Option<FirstKey<'c>> {
         let mut effects = record::effects(content);
         let Ok(Effect::Keyed { db, key, .. }) = effects.next()? else { return None };
-        Some(FirstKey { key: Key::new(self.seed, db, key), is_only_effect: effects.is_done() })
+        let is_only_key =
+            effects.is_done() || matches!(effects.next(), Some(Ok(Effect::Receipts(_)))) && effects.is_done();
+        Some(FirstKey { key: Key::new(self.seed, db, key), is_only_key })
     }
 
     /// Runs `work` while no batch is being applied. In the middle of a batch the data is ahead of the log's end, so a
@@ -97,7 +100,7 @@ impl Engine {
     /// being collected, because one record may contain millions.
     fn apply_content<'c>(&self, content: &'c [u8], first: Option<FirstKey<'c>>, seq: Seq) -> Result<(), BadRecord> {
         let numbers = match first {
-            Some(FirstKey { key, is_only_effect: true }) => Lanes::One(lane_of(key.slot)),
+            Some(FirstKey { key, is_only_key: true }) => Lanes::One(lane_of(key.slot)),
             _ => lanes_of(content)?,
         };
         // Nearly every record has one lane, which needs no allocation.

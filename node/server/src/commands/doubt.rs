@@ -9,7 +9,7 @@ use ringmaster_ring::Feature;
 use super::proxying::is_repeatable;
 use super::session::{RequestOutcome, Session};
 use crate::net::requests::split_requests;
-use crate::proxy::naming::{NEXT_NAME, read_name};
+use crate::proxy::naming::read_name;
 use crate::proxy::upstream::UNANSWERABLE;
 use crate::routing::scope::is_subscription_command;
 use crate::state::refusals::Refusal;
@@ -94,9 +94,9 @@ fn is_in_receipt(spec: &CommandSpec) -> bool {
 
 /// Takes the name of the next request from another member's marker. `None` if `args` are no such marker.
 pub(super) fn take_marker(thread: &Thread, session: &mut Session, args: &[&[u8]]) -> Option<RequestOutcome> {
-    let [NEXT_NAME, name] = args else { return None };
+    let [word] = args else { return None };
     let is_from_member = session.peer.pooled.is_some() || session.peer.marks_replies && session.client.has_sidecar();
-    let name = read_name(name).filter(|_| is_from_member)?;
+    let name = read_name(word).filter(|_| is_from_member)?;
     if !thread.shared.engine.has_feature(Feature::Receipts) {
         // The other member has a newer ring.
         return Some(RequestOutcome::Parked);

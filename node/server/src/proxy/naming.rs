@@ -15,9 +15,10 @@ use crate::net::input::Input;
 use crate::net::link::Link;
 use crate::state::following::follows;
 
-/// `NEXTNAME name` names the following request or transaction on a forwarded connection. It gets no reply.
+/// Begins a marker, which names the following request or transaction on a forwarded connection, and gets no reply. The
+/// name is part of the same word, since a second word would be hashed like a key.
 pub(crate) const NEXT_NAME: &[u8] = b"NEXTNAME";
-const MARKER_HEAD: &[u8] = b"*2\r\n$8\r\nNEXTNAME\r\n$49\r\n";
+const MARKER_HEAD: &[u8] = b"*1\r\n$57\r\nNEXTNAME";
 /// By how much the wall clocks of two members may differ.
 const CLOCK_MARGIN_MS: u64 = 1_000;
 
@@ -112,9 +113,9 @@ pub(crate) fn write_marker(name: &RequestName, out: &mut Vec<u8>) {
     out.extend_from_slice(&[flags, b'\r', b'\n']);
 }
 
-/// Reads the argument of a marker.
-pub(crate) fn read_name(bytes: &[u8]) -> Option<RequestName> {
-    let (&session, rest) = bytes.split_first_chunk()?;
+/// Reads the word of a marker.
+pub(crate) fn read_name(word: &[u8]) -> Option<RequestName> {
+    let (&session, rest) = word.strip_prefix(NEXT_NAME)?.split_first_chunk()?;
     let (short, rest) = rest.split_at_checked(8)?;
     let ((&[attempt, part], _), (&[offset, unanswered_bytes, since], &[flags])) = (short.as_chunks(), rest.as_chunks())
     else {
@@ -154,11 +155,11 @@ mod tests {
         ] {
             let mut marker = Vec::new();
             write_marker(&name, &mut marker);
-            let argument = &marker[MARKER_HEAD.len()..marker.len() - 2];
+            let word = &marker[MARKER_HEAD.len() - NEXT_NAME.len()..marker.len() - 2];
             let mut request = Requests::default();
-            request.add(&[NEXT_NAME, argument]);
-            assert_eq!((request.wire(), read_name(argument)), (&marker[..], Some(name)));
-            assert!((0..argument.len()).all(|len| read_name(&argument[..len]).is_none()));
+            request.add(&[word]);
+            assert_eq!((request.wire(), read_name(word)), (&marker[..], Some(name)));
+            assert!((0..word.len()).all(|len| read_name(&word[..len]).is_none()));
         }
     }
 }

@@ -101,7 +101,7 @@ impl PinnedConnection {
     /// Determines the current request's effect. Returns `None` if the request gets no reply, as for an empty line.
     fn classify(&mut self, now: Mono) -> Option<Effect> {
         let name = self.input.args().next()?;
-        if [NEXT_NAME, SESSION_STATE].contains(&name) {
+        if name.starts_with(NEXT_NAME) || name == SESSION_STATE {
             // The primary would take it for this member's own.
             self.ending = true;
             return None;
