@@ -132,8 +132,8 @@ fn a_pipeline_never_shows_a_later_write_to_an_earlier_request() {
 #[test]
 fn a_reply_that_is_too_long_to_keep_does_not_repeat_its_write() {
     let engine = engine();
-    run(&engine, "SETRANGE k 300000 x");
-    assert!(offer(&engine, FIRST, "GETSET k short").unwrap().len() > 300_000);
+    run(&engine, "SETRANGE k 1100000 x");
+    assert!(offer(&engine, FIRST, "GETSET k short").unwrap().len() > 1_100_000);
     assert_eq!(offer(&engine, SECOND, "GETSET k short"), Err(Unresolved::ReplyNotKept));
 }
 

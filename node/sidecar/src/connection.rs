@@ -127,6 +127,9 @@ pub(crate) async fn run(relay: &Relay, application: TcpStream, link: Link) -> io
             Outcome::InputLost => Err(Loss::Moving),
         };
         if let Err(loss) = continues {
+            if loss != Loss::NoMember {
+                tracing::warn!(reason = Loss::ALL.get(loss as usize), "closed a connection whose member was lost");
+            }
             relay.counters.lost.get(loss as usize).into_iter().for_each(increment);
             break;
         }

@@ -416,3 +416,13 @@ fn a_subscriber_that_is_far_behind_gets_each_message_once() {
         subscriber.expect_silence();
     }
 }
+
+#[test]
+fn a_pinned_connection_that_watches_is_closed_after_input_that_cannot_be_forwarded() {
+    let site = Site::new(ONE_SERVER, Member::port);
+    for input in ["*x\r\n", "SESSIONSTATE\r\n"] {
+        let mut client = Client::connect(site.member(2).port());
+        assert_eq!(client.ask("WATCH k"), "OK");
+        client.send_bytes(input.as_bytes()).expect_closed();
+    }
+}

@@ -100,7 +100,7 @@ fn a_connection_is_closed_and_counted_if_its_reply_cannot_be_known() {
         ("FLUSHALL", "", "command"),
         ("SCAN 0|INCR b", "", "overtaken"),
         ("GET b|INCR b", "", "overtaken"),
-        ("SETRANGE b 300000 x|GETDEL b", "300001", "long_reply"),
+        ("SETRANGE b 1100000 x|GETDEL b", "1100001", "long_reply"),
     ];
     for (requests, expected, reason) in cases {
         let replies = ask_through_loss(&site, &mut site.connect(), (Direction::Replies, requests), || {});

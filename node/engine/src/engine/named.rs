@@ -13,7 +13,7 @@ use crate::record::{Effect, Receipt, ReceiptChange, RecordWriter};
 use crate::resp::ReplyBuf;
 
 /// A longer reply is not copied into its receipt.
-const REPLY_BYTES_MAX: usize = 256 << 10;
+const REPLY_BYTES_MAX: usize = 1 << 20;
 
 /// The name of the request that an execution runs.
 #[derive(Debug)]

@@ -328,7 +328,9 @@ impl PinnedConnection {
         self.close_timer = None;
         // Keys were watched at a former primary, so no connection is left whose end would end this one.
         let is_orphan = self.upstream.is_none() && self.sent.is_empty() && self.to_client.is_empty();
-        if (done || is_orphan && self.temporary.is_none()) && (self.ending || has_all) {
+        // A watch or a transaction cannot be completed any more.
+        let is_cut_off = self.ending && self.unanswered() == 0 && self.to_client.is_empty();
+        if (done || (is_orphan || is_cut_off) && self.temporary.is_none()) && (self.ending || has_all) {
             return ControlFlow::Break(());
         }
         if done && is_between && self.should_disconnect() {

@@ -33,7 +33,10 @@ pub(crate) struct Refusals([AtomicU64; REASONS.len()]);
 
 impl Refusals {
     pub(crate) fn record(&self, refusal: Refusal) {
-        tracing::debug!(%refusal, "a sidecar's session is not resumed");
+        // Anybody can offer a ticket.
+        if refusal != Refusal::Ticket {
+            tracing::warn!(reason = REASONS.get(refusal as usize), "closed a sidecar's connection: {refusal}");
+        }
         if let Some(count) = self.0.get(refusal as usize) {
             count.fetch_add(1, Ordering::Relaxed);
         }
