@@ -88,7 +88,10 @@ class Service:
             try:
                 client, _ = self.listener.accept()
             except OSError:
-                return
+                if self.listener.fileno() < 0:
+                    return
+                time.sleep(0.01)
+                continue
             threading.Thread(target=self.lead, args=[client], daemon=True).start()
 
     def endpoints(self):
