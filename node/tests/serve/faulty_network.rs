@@ -60,7 +60,8 @@ impl FaultySite {
             port_of,
         };
         site.route_to(1);
-        let (links, service) = (Arc::clone(&site.links), Arc::clone(&site.service));
+        let links = Arc::clone(&site.links);
+        let service = Arc::clone(&site.service);
         std::thread::spawn(move || {
             for sidecar in listener.incoming().flatten() {
                 let Ok(member) = TcpStream::connect(("127.0.0.1", service.load(Ordering::SeqCst))) else { continue };

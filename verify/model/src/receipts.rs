@@ -211,7 +211,8 @@ impl Model for ReceiptsModel {
     }
 
     fn add_steps(next: &mut Successors<'_, Self>) {
-        let (model, state) = (next.model, next.state);
+        let model = next.model;
+        let state = next.state;
         let Limits { requests, losses, failovers, jobs, evictions } = state.remaining;
         for attempt in 0..=state.attempt {
             next.try_add(Step::Execute { attempt }, |next| model.execute(next, attempt));
@@ -318,7 +319,8 @@ impl State {
     }
 
     fn offer_again(&mut self) {
-        let (start, end) = (self.answered, self.requests.length());
+        let start = self.answered;
+        let end = self.requests.length();
         let last_write = self.requests.iter().rposition(|(kind, _)| *kind != Kind::Read);
         self.attempt += 1;
         let doubt_end = last_write.map_or(0, |at| at as u8 + 1);

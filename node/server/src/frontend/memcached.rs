@@ -337,7 +337,8 @@ impl Connection {
             Some(key) => {
                 keys.start = keys.end - words.0.len();
                 let head = input.get(head.clone()).unwrap_or_default();
-                let (command, start) = (*command, keys.start - key.len());
+                let command = *command;
+                let start = keys.start - key.len();
                 self.name_request(command, start);
                 let step = self.adapter.add_for_key(ahead.locate(key), &[command.as_bytes(), key, head]);
                 self.pending.push(PendingReply::Value { step });

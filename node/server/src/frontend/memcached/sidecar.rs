@@ -63,7 +63,8 @@ impl Connection {
 fn last_write(input: &[u8]) -> Result<Option<u64>, Refusal> {
     let mut framer = Framer::default();
     let limits = FrameLimits { line_bytes_max: input.len(), data_bytes_max: input.len() };
-    let (mut end, mut last) = (0, None);
+    let mut end = 0;
+    let mut last = None;
     loop {
         let (command, len) = match framer.next(input.get(end..).unwrap_or_default(), limits) {
             Arrival::Incomplete(_) | Arrival::Malformed(_) | Arrival::LineTooLong => return Ok(last),
