@@ -45,6 +45,7 @@ mod sidecar_losses;
 mod sidecar_moves;
 mod sidecar_receipts;
 mod sidecar_sessions;
+mod sidecar_site;
 mod stable_addresses;
 mod statistics;
 mod tls;

@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpStream};
 use ringmaster_ring::{Feature, FeatureLevel};
 
 use super::harness::Client;
-use super::sidecar_moves::{ONE_SERVER, Site, ask_all};
+use super::sidecar_site::{ONE_SERVER, Site, ask_all};
 use crate::support::cluster::{InProcessCluster, Member, SHAPE, Shape};
 
 /// Members reach each other from 127.0.0.1, so only a client can have this address.

@@ -7,7 +7,7 @@ use ringmaster_ring::{Author, Command, ConfigChange, DENIED_COMMANDS, Ring};
 use super::harness::{Client, Node, until, until_reply};
 use super::http_api::HttpClient;
 use super::memcached::Memcached;
-use super::sidecar_moves::{ONE_SERVER, Site, ask_all};
+use super::sidecar_site::{ONE_SERVER, Site, ask_all};
 use crate::support::buckets::{PASSWORD, bucket};
 use crate::support::cluster::{InProcessCluster, Member, SHAPE};
 

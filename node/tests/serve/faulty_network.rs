@@ -1,20 +1,22 @@
 //! A cluster whose sidecar reaches it through a relay, which can hold back and cut the links. To the sidecar, that is
 //! how a crashed or a paused member looks.
 
+use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
+use std::ops::Deref;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use ringmaster_node::{ClientStats, SampleValue};
-use ringmaster_ring::ShardId;
 use ringmaster_sidecar::Loss;
 use ringmaster_sidecar::frames::{Decoder, Kind};
-use ringmaster_testkit::sidecar::Sidecar;
 
 use super::harness::{Client, until};
-use crate::support::cluster::{InProcessCluster, Member, Shape};
+use super::sidecar_site::Site;
+use crate::support::cluster::{Member, Shape};
 
 /// How long to wait for output that a blocked request never causes.
 const REPLY_PATIENCE: Duration = Duration::from_millis(100);
@@ -41,55 +43,33 @@ struct LinkState {
 }
 
 pub struct FaultySite {
-    pub sidecar: Sidecar,
-    pub cluster: InProcessCluster,
+    site: Site,
     links: Arc<Mutex<Vec<Arc<Link>>>>,
-    service: Arc<AtomicU16>,
-    port_of: fn(&Member) -> u16,
+    closes: RefCell<BTreeMap<&'static str, u64>>,
+}
+
+impl Deref for FaultySite {
+    type Target = Site;
+
+    fn deref(&self) -> &Site {
+        &self.site
+    }
 }
 
 impl FaultySite {
+    /// The Service leads to member 1.
     pub fn new(shape: Shape, port_of: fn(&Member) -> u16) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let port = listener.local_addr().unwrap().port();
-        let site = Self {
-            sidecar: Sidecar::start(move || Some(port), None),
-            cluster: InProcessCluster::new("faults", shape),
-            links: Arc::default(),
-            service: Arc::default(),
-            port_of,
-        };
+        let links = Arc::default();
+        let site = Site::with_relay(shape, port_of, |service| relay(service, Arc::clone(&links)));
         site.route_to(1);
-        let links = Arc::clone(&site.links);
-        let service = Arc::clone(&site.service);
-        std::thread::spawn(move || {
-            for sidecar in listener.incoming().flatten() {
-                let Ok(member) = TcpStream::connect(("127.0.0.1", service.load(Ordering::SeqCst))) else { continue };
-                let mut greeting = [0; 64];
-                let is_watch = sidecar.peek(&mut greeting).is_ok() && greeting.windows(5).any(|word| word == b"watch");
-                let mut links = links.lock().unwrap();
-                let link = Link::start(sidecar, member);
-                links.extend((!is_watch).then_some(link));
-            }
-        });
-        assert_eq!(site.direct().ask("DEL a b"), "0");
-        site
-    }
-
-    /// Leads new links to this member.
-    pub fn route_to(&self, member: usize) {
-        self.service.store((self.port_of)(&self.cluster.members[member - 1]), Ordering::SeqCst);
+        Self { site, links, closes: RefCell::default() }
     }
 
     /// A connection that a member has accepted.
     pub fn connect(&self) -> Client {
-        let mut client = Client::connect(self.sidecar.port);
+        let mut client = self.site.connect();
         assert_eq!(client.ask("PING"), "PONG");
         client
-    }
-
-    pub fn direct(&self) -> Client {
-        Client::connect(self.cluster.primary_of(ShardId(0)).proxy_port())
     }
 
     /// Holds one direction of all present links back.
@@ -99,17 +79,38 @@ impl FaultySite {
         Held(links, direction)
     }
 
-    /// The reasons of all closes that the sidecar and the members have counted.
-    pub fn closes(&self) -> Vec<&'static str> {
+    /// The reasons of the closes that the sidecar and the members have counted since the last call.
+    pub fn take_closes(&self) -> Vec<&'static str> {
         let lost = self.sidecar.counters.lost.iter().map(|count| count.load(Ordering::SeqCst));
         let samples = self.cluster.members.iter().flat_map(|member| member.shared().samples());
         let refused = samples.flat_map(|sample| match sample.value {
             SampleValue::ByReason(counts) => counts,
             _ => Vec::new(),
         });
-        let counts = Loss::ALL.into_iter().zip(lost).chain(refused);
-        counts.flat_map(|(reason, count)| std::iter::repeat_n(reason, count as usize)).collect()
+        let mut counts = BTreeMap::new();
+        for (reason, count) in Loss::ALL.into_iter().zip(lost).chain(refused) {
+            *counts.entry(reason).or_default() += count;
+        }
+        let earlier = self.closes.replace(counts.clone());
+        counts.into_iter().filter(|(reason, count)| count > earlier.get(reason).unwrap_or(&0)).map(|it| it.0).collect()
     }
+}
+
+/// Listens on the returned port, leads each connection to `service`, and adds those of sessions to `links`.
+fn relay(service: Arc<AtomicU16>, links: Arc<Mutex<Vec<Arc<Link>>>>) -> Arc<AtomicU16> {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = listener.local_addr().unwrap().port();
+    std::thread::spawn(move || {
+        for sidecar in listener.incoming().flatten() {
+            let Ok(member) = TcpStream::connect(("127.0.0.1", service.load(Ordering::SeqCst))) else { continue };
+            let mut greeting = [0; 64];
+            let is_watch = sidecar.peek(&mut greeting).is_ok() && greeting.windows(5).any(|word| word == b"watch");
+            let mut links = links.lock().unwrap();
+            let link = Link::start(sidecar, member);
+            links.extend((!is_watch).then_some(link));
+        }
+    });
+    Arc::new(port.into())
 }
 
 /// Links of which one direction is held back.

@@ -8,7 +8,7 @@ use ringmaster_ring::ShardId;
 use ringmaster_sidecar::frames::{Begin, Decoder, Greeting, Kind, Purpose};
 
 use super::harness::{Client, TIMEOUT, until};
-use super::sidecar_moves::{ONE_SERVER, Site, ask_all};
+use super::sidecar_site::{ONE_SERVER, Site, ask_all};
 use crate::support::cluster::{Member, Shape};
 
 #[test]

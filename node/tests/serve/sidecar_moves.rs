@@ -1,84 +1,22 @@
 //! Tests that a sidecar's connections survive when their member leaves, with all their state.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use ringmaster_node::ClientStats;
-use ringmaster_ring::{Acks, Command, ConnectionCounts, Holder, MemberId, Ring, Settings, ShardId};
-use ringmaster_testkit::sidecar::Sidecar;
+use ringmaster_ring::{Acks, Command, ConnectionCounts, MemberId, Ring, Settings, ShardId};
 
 use super::harness::{Client, TIMEOUT, until};
 use super::memcached::Memcached;
-use crate::support::cluster::{InProcessCluster, Member, SHAPE, Shape};
+use super::sidecar_site::{ONE_SERVER, Site, TWO_SHARDS, ask_all};
+use crate::support::cluster::{Member, SHAPE, Shape};
 
-/// Member 1 is the primary.
-pub const ONE_SERVER: Shape = Shape { shards: 1, members: 4, cluster_mode: false, long_timeouts: true, ..SHAPE };
 /// From the replica where connections begin: to the primary, to a replica, and to another replica.
 const HOPS: [u32; 3] = [1, 3, 4];
 
-/// A cluster, and a sidecar whose Service leads to one member at a time.
-pub struct Site {
-    pub sidecar: Sidecar,
-    pub cluster: InProcessCluster,
-    at: MemberId,
-    service: Arc<AtomicU16>,
-    port_of: fn(&Member) -> u16,
-}
-
-impl Site {
-    pub fn new(shape: Shape, port_of: fn(&Member) -> u16) -> Self {
-        let cluster = InProcessCluster::new("sidecar", shape);
-        let service = Arc::<AtomicU16>::default();
-        let port = Arc::clone(&service);
-        let sidecar = Sidecar::start(move || Some(port.load(Ordering::SeqCst)), None);
-        let mut site = Self { sidecar, cluster, at: MemberId(0), service, port_of };
-        site.route_to(2);
-        assert_eq!(site.direct().ask("DEL warm"), "0");
-        site
-    }
-
-    pub fn member(&self, id: u32) -> &Member {
-        &self.cluster.members[id as usize - 1]
-    }
-
-    pub fn route_to(&mut self, member: u32) {
-        self.at = MemberId(member);
-        self.service.store((self.port_of)(self.member(member)), Ordering::SeqCst);
-    }
-
-    pub fn connect(&self) -> Client {
-        Client::connect(self.sidecar.port)
-    }
-
-    /// A connection without the sidecar.
-    pub fn direct(&self) -> Client {
-        Client::connect(self.cluster.primary_of(ShardId(0)).proxy_port())
-    }
-
-    /// Lets the current member leave, and waits until all connections have moved to `next`.
-    fn move_to(&mut self, next: u32) {
-        let counters = Arc::clone(&self.sidecar.counters);
-        let moved = counters.moved.load(Ordering::SeqCst) + counters.open.load(Ordering::SeqCst);
-        self.leave_for(next);
-        until("all connections have moved", || counters.moved.load(Ordering::SeqCst) == moved);
-    }
-
-    fn leave_for(&mut self, next: u32) {
-        let member = self.at;
-        self.route_to(next);
-        let leave = |ring: &Ring| Command::Leave(Holder { member, boot: ring.members[&member].boot().unwrap() });
-        self.cluster.propose_until("a member leaves", |ring| ring.members[&member].leaving, leave);
-    }
-}
-
-pub fn ask_all(client: &mut Client, requests: &str) -> String {
-    requests.split('|').map(|request| client.ask(request)).collect::<Vec<_>>().join("|")
-}
-
 #[test]
 fn a_connection_keeps_its_user_settings_and_open_transaction() {
-    let mut site = Site::new(ONE_SERVER, Member::port);
+    let site = Site::new(ONE_SERVER, Member::port);
     let mut admin = site.direct();
     assert_eq!(admin.ask("ACL SETUSER ann on >first ~* &* +@all"), "OK");
     let mut client = site.connect();
@@ -105,7 +43,7 @@ fn a_connection_keeps_its_user_settings_and_open_transaction() {
 
 #[test]
 fn each_request_of_a_long_pipeline_runs_once_and_a_half_close_arrives() {
-    let mut site = Site::new(ONE_SERVER, Member::port);
+    let site = Site::new(ONE_SERVER, Member::port);
     let mut client = site.connect();
     let is_over = AtomicBool::new(false);
     assert_eq!(client.ask("PING"), "PONG");
@@ -139,7 +77,7 @@ fn each_request_of_a_long_pipeline_runs_once_and_a_half_close_arrives() {
 /// The watch delays the handover by 3 s, by when the replies fill the sockets' buffers.
 #[test]
 fn a_pipeline_that_is_read_only_after_it_is_sent_survives_a_move() {
-    let mut site = Site::new(ONE_SERVER, Member::port);
+    let site = Site::new(ONE_SERVER, Member::port);
     site.route_to(1);
     let value = "v".repeat(100_000);
     assert_eq!(site.direct().ask(&format!("SET v {value}")), "OK");
@@ -159,7 +97,7 @@ fn a_pipeline_that_is_read_only_after_it_is_sent_survives_a_move() {
 
 #[test]
 fn a_request_that_fails_changes_nothing_that_a_move_would_show() {
-    let mut site = Site::new(ONE_SERVER, Member::port);
+    let site = Site::new(ONE_SERVER, Member::port);
     let mut admin = site.direct();
     assert_eq!(admin.ask("ACL SETUSER guest on >guest +acl|whoami +hello"), "OK");
     let [mut watcher, mut named] = [(); 2].map(|()| site.connect());
@@ -176,7 +114,7 @@ fn a_request_that_fails_changes_nothing_that_a_move_would_show() {
 
 #[test]
 fn a_refused_transaction_stays_refused_when_its_connection_is_pinned() {
-    let mut site = Site::new(ONE_SERVER, Member::port);
+    let site = Site::new(ONE_SERVER, Member::port);
     site.route_to(1);
     let mut clients = [site.connect(), Client::connect(site.member(1).port())];
     for client in &mut clients {
@@ -196,14 +134,17 @@ fn a_refused_transaction_stays_refused_when_its_connection_is_pinned() {
 
 #[test]
 fn a_pinned_connection_keeps_what_its_transaction_has_set() {
-    let mut site = Site::new(ONE_SERVER, Member::port);
+    let site = Site::new(ONE_SERVER, Member::port);
     let mut clients = [site.connect(), Client::connect(site.member(3).port())];
     for client in &mut clients {
         let replies = ask_all(client, "HELLO 3|MULTI|SELECT 2|CLIENT SETNAME shop|SUBSCRIBE news|EXEC");
         assert!(replies.ends_with("|[OK OK [subscribe news 1]]"), "{replies}");
     }
+    let mut unchanged = site.connect();
+    assert_eq!(ask_all(&mut unchanged, "WATCH k|MULTI|SELECT 2|DISCARD"), "OK|OK|QUEUED|OK");
     site.cluster.hand_over(ShardId(0));
     site.move_to(4);
+    assert_eq!([unchanged.ask("SET k 1"), site.direct().ask("GET k")], ["OK", "1"]);
     for client in &mut clients {
         let info = client.ask("CLIENT INFO");
         assert!([" name=shop ", " db=2 ", " sub=1 "].iter().all(|field| info.contains(field)), "{info}");
@@ -230,18 +171,20 @@ fn subscribers_get_each_keyspace_notification_once_while_the_primary_changes() {
         let numbers = (0..).take_while(|number| *number < 100 || !handovers.is_finished());
         numbers.inspect(|number| assert_eq!(writer.ask(&format!("SET {number} 1")), "OK")).count()
     });
-    for subscriber in &mut subscribers {
-        let key = |_| subscriber.reply().rsplit([' ', ']']).nth(1).unwrap().parse::<usize>().unwrap();
-        let mut keys: Vec<_> = (0..count).map(key).collect();
-        keys.sort_unstable();
-        assert!(keys.into_iter().eq(0..count));
+    assert_eq!(writer.ask("SET last 1"), "OK");
+    for (index, subscriber) in subscribers.iter_mut().enumerate() {
+        let key = || subscriber.reply().rsplit([' ', ']']).nth(1).unwrap().parse::<usize>().ok();
+        let mut times = vec![0; count];
+        std::iter::from_fn(key).for_each(|key| times[key] += 1);
+        let wrong: Vec<_> = times.into_iter().enumerate().filter(|(_, times)| *times != 1).collect();
+        assert_eq!(wrong, [], "how often subscriber {index} has heard of these of {count} keys");
         subscriber.expect_silence();
     }
 }
 
 #[test]
 fn blocked_commands_move_with_their_position_and_their_remaining_time() {
-    let mut site = Site::new(ONE_SERVER, Member::port);
+    let site = Site::new(ONE_SERVER, Member::port);
     let mut direct = site.direct();
     let [mut worker, mut reader, mut patient] = [(); 3].map(|()| site.connect());
     let began = Instant::now();
@@ -264,7 +207,7 @@ fn blocked_commands_move_with_their_position_and_their_remaining_time() {
 #[test]
 fn subscribers_get_each_message_once_and_in_order() {
     for shape in [ONE_SERVER, Shape { shards: 2, members: 2, cluster_mode: true, ..ONE_SERVER }] {
-        let mut site = Site::new(shape, Member::port);
+        let site = Site::new(shape, Member::port);
         let mut publisher = site.direct();
         let is_over = AtomicBool::new(false);
         let mut subscribers = ["SUBSCRIBE news", "PSUBSCRIBE n*", "SSUBSCRIBE news"].map(|request| {
@@ -297,7 +240,7 @@ fn subscribers_get_each_message_once_and_in_order() {
 
 #[test]
 fn a_watch_or_a_tracked_key_is_never_silently_lost() {
-    let mut site = Site::new(ONE_SERVER, Member::port);
+    let site = Site::new(ONE_SERVER, Member::port);
     let mut watcher = site.connect();
     let mut tracker = site.connect();
     assert!(ask_all(&mut tracker, "HELLO 3|CLIENT TRACKING ON").ends_with("|OK"));
@@ -313,7 +256,7 @@ fn a_watch_or_a_tracked_key_is_never_silently_lost() {
 
 #[test]
 fn a_client_of_several_shards_can_block_after_it_has_lost_a_watch() {
-    let mut site = Site::new(Shape { long_timeouts: true, ..SHAPE }, Member::port);
+    let site = Site::new(TWO_SHARDS, Member::port);
     let mut client = site.connect();
     assert_eq!(client.ask("WATCH a"), "OK");
     site.move_to(1);
@@ -322,7 +265,7 @@ fn a_client_of_several_shards_can_block_after_it_has_lost_a_watch() {
 
 #[test]
 fn wait_covers_the_writes_before_a_move() {
-    let mut site = Site::new(Shape { long_timeouts: true, ..SHAPE }, Member::port);
+    let site = Site::new(TWO_SHARDS, Member::port);
     let configure = |ring: &Ring| Command::Configure {
         if_version: ring.settings_version,
         settings: Settings { acks: Acks::Primary, ..ring.settings.clone() },
@@ -336,7 +279,7 @@ fn wait_covers_the_writes_before_a_move() {
 
 #[test]
 fn a_memcached_client_moves_in_the_middle_of_a_value() {
-    let mut site = Site::new(ONE_SERVER, |member| member.serving().memcached_port().unwrap());
+    let site = Site::new(ONE_SERVER, |member| member.serving().memcached_port().unwrap());
     let mut client = Memcached::connect(site.sidecar.port);
     assert_eq!(client.ask("set n 0 0 1|0"), "STORED");
     for (count, next) in (1..).zip(HOPS) {
@@ -348,7 +291,7 @@ fn a_memcached_client_moves_in_the_middle_of_a_value() {
 
 #[test]
 fn a_retired_member_is_needed_until_its_idle_connections_have_moved() {
-    let mut site = Site::new(ONE_SERVER, Member::port);
+    let site = Site::new(ONE_SERVER, Member::port);
     site.cluster.until("three voters", |ring| ring.voters.len() == 3);
     let ring = site.cluster.ring();
     let is_free = |id: &u32| ring.members[&MemberId(*id)].voter().is_none_or(|voter| !ring.voters.contains(&voter));
@@ -379,8 +322,8 @@ fn a_cluster_client_sees_one_node_at_the_sidecar() {
 
 #[test]
 fn a_transaction_that_selects_a_database_survives_a_handover_at_any_moment() {
-    for shape in [ONE_SERVER, Shape { long_timeouts: true, ..SHAPE }] {
-        let mut site = Site::new(shape, Member::port);
+    for shape in [ONE_SERVER, TWO_SHARDS] {
+        let site = Site::new(shape, Member::port);
         for member in (1..=4).cycle().take(20) {
             site.route_to(member);
             std::thread::scope(|scope| {
@@ -398,7 +341,7 @@ fn a_transaction_that_selects_a_database_survives_a_handover_at_any_moment() {
 
 #[test]
 fn a_subscriber_that_is_far_behind_gets_each_message_once() {
-    let mut site = Site::new(ONE_SERVER, Member::port);
+    let site = Site::new(ONE_SERVER, Member::port);
     let mut publisher = site.direct();
     let mut subscribers = [site.connect(), Client::connect(site.member(3).port())];
     subscribers.iter_mut().for_each(|it| assert_eq!(it.ask("SUBSCRIBE news"), "[subscribe news 1]"));

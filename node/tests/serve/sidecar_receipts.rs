@@ -7,10 +7,9 @@ use ringmaster_ring::{Acks, Command, Ring, Settings, ShardId, SlotRange};
 use super::faulty_network::{Direction, FaultySite};
 use super::harness::{Client, until};
 use super::memcached::Memcached;
-use super::sidecar_moves::{ONE_SERVER, ask_all};
-use crate::support::cluster::{Member, SHAPE, Shape};
+use super::sidecar_site::{ONE_SERVER, TWO_SHARDS, ask_all};
+use crate::support::cluster::Member;
 
-const TWO_SHARDS: Shape = Shape { long_timeouts: true, ..SHAPE };
 const DIRECTIONS: [Direction; 2] = [Direction::Requests, Direction::Replies];
 
 /// Sends a pipeline, loses it or its replies, and returns the replies that arrive nevertheless. `meanwhile` runs
@@ -53,7 +52,12 @@ fn each_kind_of_write_runs_once_at_any_member() {
                 let mut client = site.connect();
                 site.route_to(next);
                 let replies = ask_through_loss(&site, &mut client, (direction, requests), || {});
-                assert_eq!(replies, expected, "{requests}: {direction:?} at {first}, then {next}: {:?}", site.closes());
+                assert_eq!(
+                    replies,
+                    expected,
+                    "{requests}: {direction:?} at {first}, then {next}: {:?}",
+                    site.take_closes()
+                );
             }
             assert_eq!(site.direct().ask("DBSIZE"), "0");
         }
@@ -104,11 +108,11 @@ fn a_connection_is_closed_and_counted_if_its_reply_cannot_be_known() {
     ];
     for (requests, expected, reason) in cases {
         let replies = ask_through_loss(&site, &mut site.connect(), (Direction::Replies, requests), || {});
-        assert_eq!((replies.as_str(), site.closes().contains(&reason)), (expected, true), "{requests}");
+        assert_eq!((replies.as_str(), site.take_closes()), (expected, vec![reason]), "{requests}");
     }
     let move_slots = || site.cluster.move_slots(SlotRange::new(0, 4_000).unwrap(), ShardId(0), ShardId(1));
     assert_eq!(ask_through_loss(&site, &mut site.connect(), (Direction::Replies, "INCR b"), move_slots), "");
-    assert_eq!((site.direct().ask("GET b").as_str(), site.closes().contains(&"forgotten")), ("1", true));
+    assert_eq!((site.direct().ask("GET b").as_str(), site.take_closes()), ("1", vec!["forgotten"]));
 
     let configure = |ring: &Ring| Command::Configure {
         if_version: ring.settings_version,
@@ -118,7 +122,7 @@ fn a_connection_is_closed_and_counted_if_its_reply_cannot_be_known() {
     until("a write without a receipt", || {
         ask_through_loss(&site, &mut site.connect(), (Direction::Replies, "INCR b"), || {}).is_empty()
     });
-    assert!(site.closes().contains(&"no_receipts"));
+    assert_eq!(site.take_closes(), ["no_receipts"]);
 }
 
 #[test]

@@ -10,8 +10,8 @@ use ringmaster_ring::ShardId;
 
 use super::faulty_network::{Direction, FaultySite};
 use super::harness::{Client, until};
-use super::sidecar_moves::ONE_SERVER;
-use crate::support::cluster::{InProcessCluster, Member, SHAPE, Shape};
+use super::sidecar_site::{ONE_SERVER, TWO_SHARDS};
+use crate::support::cluster::{InProcessCluster, Member, Shape};
 
 /// Set it to draw more sessions.
 const SESSIONS_VARIABLE: &str = "RINGMASTER_TEST_SESSIONS";
@@ -84,7 +84,7 @@ struct Step {
     messages: usize,
     fault: Fault,
     /// Where the Service leads during the step.
-    member: usize,
+    member: u32,
 }
 
 impl Step {
@@ -109,10 +109,8 @@ fn draw(rng: &mut StdRng, has_losses: bool) -> Vec<Step> {
         };
         let (pipeline, messages) = match rng.gen_range(0..100) {
             0 => (vec!["GET {a}large"; BACKLOG], 0),
-            // Messages may be repeated around a loss, or if the primary changes twice in a second.
-            1..=3 if !matches!(fault, Fault::Loss { .. }) && !steps.iter().any(Step::hands_over) => {
-                (vec!["PING"; 4], BACKLOG)
-            }
+            // Messages may be repeated around a loss.
+            1..=3 if !matches!(fault, Fault::Loss { .. }) => (vec!["PING"; 4], BACKLOG),
             4..=25 => (requests.by_ref().take(rng.gen_range(2..6)).collect(), 0),
             _ => (requests.by_ref().take(1).collect(), 0),
         };
@@ -177,7 +175,6 @@ fn compare(steps: &[Step], site: &FaultySite, reference: &Member, seed: u64) -> 
         undisturbed.send(step, is_subscribed);
         let expected = undisturbed.receive(step, is_subscribed);
         site.route_to(step.member);
-        let earlier_closes = site.closes();
         let held = if let Fault::Loss { direction, .. } = step.fault { Some(site.hold(direction)) } else { None };
         run.send(step, is_subscribed);
         held.iter().for_each(|held| held.until_lost());
@@ -189,14 +186,13 @@ fn compare(steps: &[Step], site: &FaultySite, reference: &Member, seed: u64) -> 
         history += &format!("\n{:?} at {}: {:.200}", step.fault, step.member, step.pipeline.join("|"));
         assert_eq!(replies, expected[..replies.len().min(expected.len())], "seed {seed}:{history}");
         if replies.len() < expected.len() {
-            let count = |closes: &[&str], reason| closes.iter().filter(|it| **it == reason).count();
-            let has = |reason| count(&site.closes(), reason) > count(&earlier_closes, reason);
+            let reasons = site.take_closes();
+            let has = |reason| reasons.contains(&reason);
             let is_pipeline = step.pipeline.len() > 1;
             let is_listed = held.is_some()
                 && (is_pipeline && (has("overtaken") || has("partial_reply"))
                     || step.pipeline.contains(&"EXEC") && (has("command") || has("long_reply"))
                     || expected[replies.len()..].iter().any(|reply| reply.starts_with('-')) && has("error"));
-            let reasons: Vec<_> = site.closes().into_iter().filter(|reason| has(reason)).collect();
             assert!(is_listed, "seed {seed}: closed after {replies:?}, for {reasons:?}:{history}");
             return false;
         }
@@ -229,7 +225,7 @@ fn moves_show_nothing_with_one_server() {
 
 #[test]
 fn moves_show_nothing_with_two_shards() {
-    check(Shape { long_timeouts: true, ..SHAPE }, false);
+    check(TWO_SHARDS, false);
 }
 
 #[test]
@@ -239,5 +235,5 @@ fn losses_show_only_the_listed_closes_with_one_server() {
 
 #[test]
 fn losses_show_only_the_listed_closes_with_two_shards() {
-    check(Shape { long_timeouts: true, ..SHAPE }, true);
+    check(TWO_SHARDS, true);
 }
