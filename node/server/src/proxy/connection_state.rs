@@ -139,8 +139,8 @@ impl ConnectionState {
         *self = reported;
     }
 
-    /// Like [`record`](Self::record), for a request that another member has answered. It stands in for that member's
-    /// report, which a primary of 0.4.0 does not send.
+    /// Like [`record`](Self::record), for a request that another member has answered. That member's report then
+    /// replaces the result, but a primary of 0.4.0 sends none.
     pub(crate) fn record_forwarded(&mut self, args: &[&[u8]], acl: &Acl) {
         // Only the full name of a bucket has a zero byte.
         let bucket = |state: &Self| state.user.clone().filter(|user| user.contains(&0));

@@ -113,7 +113,7 @@ pub(crate) async fn run(parts: Parts) -> Option<ResumedConnection> {
     let in_transaction = begun.replies() > 0;
     let watches = state.has_lost_watch() || temporary.as_ref().is_some_and(|temporary| temporary.watches);
     let last_primary = subscriptions.as_ref().filter(|here| here.began_at_primary).map(|_| thread.shared.holder);
-    let overlap = subscriptions.map(|here| Overlap::with(None, Some(here)));
+    let overlap = subscriptions.map(Overlap::with_member_itself);
     if temporary.as_ref().is_none_or(|temporary| temporary.is_first) {
         thread.counters.forwarded().add(1);
     }
@@ -320,20 +320,16 @@ impl PinnedConnection {
         self.client.blocked.store(self.unanswered() > 0 || self.state.listens(), Ordering::Relaxed);
         self.publish_transaction();
         self.record_memory();
-        let done = is_quiet && self.to_client.is_empty();
         // While messages are carried to another member, only the primary knows when it has sent the last one. It then
         // closes the connection.
         let has_all = self.is_input_closed && !(self.is_carrying() && self.upstream.is_some());
-        let is_between = self.input.unparsed() == 0;
         self.close_timer = None;
-        // Keys were watched at a former primary, so no connection is left whose end would end this one.
-        let is_orphan = self.upstream.is_none() && self.sent.is_empty() && self.to_client.is_empty();
-        // A watch or a transaction cannot be completed any more.
-        let is_cut_off = self.ending && self.unanswered() == 0 && self.to_client.is_empty();
-        if (done || (is_orphan || is_cut_off) && self.temporary.is_none()) && (self.ending || has_all) {
+        let is_answered = self.unanswered() == 0 && self.to_client.is_empty();
+        // Without further input, no watch or transaction is completed. A temporary forwarding leaves that to the session.
+        if is_answered && (is_quiet || self.temporary.is_none()) && (self.ending || has_all) {
             return ControlFlow::Break(());
         }
-        if done && is_between && self.should_disconnect() {
+        if is_answered && is_quiet && self.input.unparsed() == 0 && self.should_disconnect() {
             // The client is between two requests, so close the connection and let it reconnect to another member. But
             // first check whether the next request has arrived while this thread was busy.
             self.read()?;
@@ -433,8 +429,7 @@ impl PinnedConnection {
             self.last_primary = former.as_ref().and_then(|former| former.holder);
         }
         if is_connected && is_greeted && self.state.is_subscribed() {
-            self.end_overlap();
-            self.overlap = Some(Overlap::with(former, None));
+            self.overlap_with(former);
         }
         if is_greeted && !self.is_carrying() && self.state.tracks() && self.state.protocol() == Protocol::Resp3 {
             // Changes during the switch of primaries are not reported, so invalidate the client's whole cache.

@@ -98,6 +98,15 @@ impl PinnedConnection {
         }
     }
 
+    /// Keeps receiving from a primary that has lost its role, and no longer from the one before it.
+    pub(super) fn overlap_with(&mut self, former: Option<Upstream>) {
+        let held = self.overlap.as_mut().and_then(Overlap::end);
+        held.into_iter().flatten().for_each(|message| self.pass_between_replies(message));
+        self.overlap = Some(Overlap::with_former(former, self.overlap.take()));
+        // Messages may have arrived in the same read as MOVED.
+        self.handle_former(Some(UpstreamEvent::Bytes));
+    }
+
     /// Stops receiving from the former primary, and delivers the held messages that only the current primary has sent.
     pub(super) fn end_overlap(&mut self) {
         match self.overlap.as_mut().and_then(Overlap::end) {

@@ -21,12 +21,19 @@ pub(super) struct Overlap {
     /// This member itself was the primary, and the client is still subscribed here.
     pub(super) here: Option<Box<Subscriptions>>,
     duplicates: Duplicates,
+    /// What the former primary has yet to repeat, if an overlap was still under way when it lost its role.
+    earlier: Option<Duplicates>,
     pub(super) ends: Option<Pin<Box<Sleep>>>,
 }
 
 impl Overlap {
-    pub(super) fn with(upstream: Option<Upstream>, here: Option<Box<Subscriptions>>) -> Self {
-        Self { upstream, here, ..Self::default() }
+    pub(super) fn with_member_itself(here: Box<Subscriptions>) -> Self {
+        Self { here: Some(here), ..Self::default() }
+    }
+
+    /// `earlier` is the last overlap, which must have ended.
+    pub(super) fn with_former(upstream: Option<Upstream>, earlier: Option<Self>) -> Self {
+        Self { upstream, earlier: earlier.map(|earlier| earlier.duplicates), ..Self::default() }
     }
 
     /// Called before dialling the next primary, which will not repeat any earlier message.
@@ -64,7 +71,12 @@ impl Overlap {
     }
 
     fn should_deliver_at(&mut self, now: Mono, sender: Sender, message: &[u8]) -> bool {
-        !is_published(message) || self.duplicates.should_deliver(now, sender, message)
+        if !is_published(message) {
+            return true;
+        }
+        let earlier = self.earlier.as_mut().filter(|_| sender == Sender::Former);
+        let is_new = earlier.is_none_or(|earlier| earlier.should_deliver(now, Sender::Current, message));
+        self.duplicates.should_deliver(now, sender, message) && is_new
     }
 }
 
@@ -118,6 +130,15 @@ mod tests {
         assert!(overlap.should_deliver_at(now, Former, &message("news", "old")));
         assert!(overlap.should_deliver_at(now.plus(OVERLAP * 2), Current, &message("news", "old")), "published again");
         assert!(overlap.end().is_none());
+    }
+
+    #[tokio::test]
+    async fn a_primary_that_lags_behind_repeats_nothing_after_it_has_lost_its_role_too() {
+        let mut earlier = Overlap::default();
+        assert!(earlier.should_deliver(Former, &message("news", "a")));
+        assert!(earlier.end().unwrap().is_empty());
+        let mut overlap = Overlap::with_former(None, Some(earlier));
+        assert_eq!(["a", "b"].map(|text| overlap.should_deliver(Former, &message("news", text))), [false, true]);
     }
 
     #[tokio::test]
