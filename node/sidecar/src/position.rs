@@ -18,7 +18,7 @@ pub(crate) struct Position {
     /// No unanswered input was sent before this time, and none from the offset in `later` on before its time.
     oldest: Instant,
     later: Option<(u64, Instant)>,
-    /// When the last `Ack` that answered anything arrived.
+    /// When an `Ack` last answered a part of the input, but not all of it.
     answered_at: Instant,
     /// The last `Ack` that the member was told of.
     reported: u64,

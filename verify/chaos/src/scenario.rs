@@ -174,6 +174,7 @@ impl Scenario {
         });
         Self {
             copies: 2,
+            // More rounds have one server than elsewhere, because its pinned connections take their own path in a crash.
             cluster_mode: general.cluster_mode && (general.shards > 1 || seed.is_multiple_of(2)),
             has_sidecars: true,
             moves_connections: false,

@@ -30,7 +30,8 @@ impl Shared {
 
     /// Called while the keys' lanes are held. Clients hear of the changes once the record `after` is committed.
     pub(super) fn on_key_changes(self: Arc<Self>, changes: &mut dyn Iterator<Item = KeyChange<'_>>, after: Seq) {
-        let due = self.outbox.due(after);
+        let ticket = self.gate.ticket(Access::Write);
+        let due = Due::of((ticket, after));
         let mut notified = KeyChanges::default();
         let mut for_followers = Vec::new();
         tracking::delay_until(due, || {
@@ -54,7 +55,7 @@ impl Shared {
             return;
         }
         let shared = Arc::downgrade(&self);
-        let term = (!self.engine.cluster_mode).then(|| self.gate.ticket(Access::Write).epoch);
+        let term = (!self.engine.cluster_mode).then_some(ticket.epoch);
         self.outbox.hold(due, notified.bytes() + size_of_val(for_followers.as_slice()), move |outcome| {
             let Some(shared) = shared.upgrade() else { return };
             for (namespace, event) in for_followers {
