@@ -1,5 +1,6 @@
 """Replaces every member of a playground, as a roll of all nodes does, and stands for the Service that leads clients to its members."""
 
+import contextlib
 import itertools
 import json
 import os
@@ -8,6 +9,8 @@ import socket
 import subprocess
 import threading
 import time
+
+from playground import CommandFailed
 
 HERE = pathlib.Path(__file__).parent
 LIBRARIES = pathlib.Path(os.environ.get("FRAMEWORKS", "~/.cache/ringmaster/tools/frameworks")).expanduser()
@@ -78,10 +81,11 @@ class Service:
 
     def __init__(self, playground, ports=ready_ports):
         self.playground, self.ports, self.turn = playground, ports, itertools.count()
-        self.lock, self.ready, self.known_until = threading.Lock(), [], 0
-        self.listener = socket.create_server(("127.0.0.1", 0))
+        self.ready = ports(playground)
+        self.listener = socket.create_server(("127.0.0.1", 0), backlog=4_096)
         self.port = self.listener.getsockname()[1]
-        threading.Thread(target=self.accept, daemon=True).start()
+        for task in self.accept, self.watch:
+            threading.Thread(target=task, daemon=True).start()
 
     def accept(self):
         while True:
@@ -94,16 +98,15 @@ class Service:
                 continue
             threading.Thread(target=self.lead, args=[client], daemon=True).start()
 
-    def endpoints(self):
-        """Each look at the playground starts a process, and pools make dozens of connections at once."""
-        with self.lock:
-            if time.monotonic() > self.known_until:
-                self.ready = self.ports(self.playground)
-                self.known_until = time.monotonic() + 0.5
-            return self.ready
+    def watch(self):
+        """No connection waits for this, because the playground reports its status only between two passes."""
+        while self.listener.fileno() >= 0 and self.playground.process.poll() is None:
+            time.sleep(0.5)
+            with contextlib.suppress(CommandFailed):
+                self.ready = self.ports(self.playground) or self.ready
 
     def lead(self, client):
-        ready = self.endpoints()
+        ready = self.ready
         with client:
             try:
                 member = socket.create_connection(("127.0.0.1", ready[next(self.turn) % len(ready)]))
