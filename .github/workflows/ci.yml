@@ -14,7 +14,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [clients, system, chaos, chart, tests, lint, kind, counts, aarch64]
+        stage: [clients, differential, chaos, chart, tests, lint, kind, system, maintenance, migration, bystanders, examples, counts, aarch64]
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     container:
