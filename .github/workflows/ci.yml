@@ -22,7 +22,7 @@ jobs:
       # e2e/cluster runs kind on a container engine of its own.
       options: --init --privileged --cgroupns host
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           # The upgrade tests build released commits.
           fetch-depth: 0
@@ -31,7 +31,7 @@ jobs:
           cache: ${{ matrix.stage }}
       - run: .ci/run ${{ matrix.stage }}
       - if: failure()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: logs-${{ strategy.job-index }}
           include-hidden-files: true
@@ -43,7 +43,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - run: |
           for target in operator node; do
             docker build --target "$target" --tag "$target" .

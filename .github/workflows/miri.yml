@@ -16,7 +16,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - run: rustup toolchain install nightly --profile minimal --component miri,rust-src
       # Lua is C, which Miri does not run: of the script crate only the module that lends the host.
       - run: cargo +nightly miri test --package ringmaster-engine --lib -- keyspace::block keyspace::thin keyspace::tagged keyspace::table keyspace::entry keyspace::slabs

@@ -15,7 +15,7 @@ jobs:
     outputs:
       names: ${{ steps.list.outputs.names }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - id: list
         run: echo "names=$(.ci/run --groups | jq --raw-input . | jq --slurp --compact-output .)" >>"$GITHUB_OUTPUT"
 
@@ -32,7 +32,7 @@ jobs:
       # e2e/cluster runs kind on a container engine of its own.
       options: --init --privileged --cgroupns host
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           # The upgrade tests build released commits.
           fetch-depth: 0
@@ -41,7 +41,7 @@ jobs:
           cache: kind
       - run: .ci/run --full ${{ matrix.group }}
       - if: failure()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: full-logs-${{ strategy.job-index }}
           include-hidden-files: true

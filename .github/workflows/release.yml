@@ -14,7 +14,7 @@ jobs:
   version:
     runs-on: ubuntu-24.04
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - name: The tag is the version of the code, the chart and the changelog
         run: |
           grep -x "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
@@ -46,9 +46,9 @@ jobs:
     env:
       ARCH: ${{ matrix.arch }}
     steps:
-      - uses: actions/checkout@v4
-      - uses: docker/setup-buildx-action@v3
-      - uses: docker/login-action@v3
+      - uses: actions/checkout@v7
+      - uses: docker/setup-buildx-action@v4
+      - uses: docker/login-action@v4
         with:
           registry: ghcr.io
           username: ${{ github.actor }}
@@ -62,8 +62,10 @@ jobs:
         run: |
           docker cp "$(docker create "$IMAGE:${GITHUB_REF_NAME#v}-$ARCH"):/ringmaster" kubectl-ringmaster
           ./kubectl-ringmaster --version
+          # RHEL 9 and Amazon Linux 2023 have this version.
+          objdump -T kubectl-ringmaster | grep -oE 'GLIBC_[0-9.]+' | cat - <(echo GLIBC_2.34) | sort -V | tail -n 1 | grep -x GLIBC_2.34
           tar -czf "kubectl-ringmaster-linux-$ARCH.tar.gz" kubectl-ringmaster LICENSE
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: plugin-${{ matrix.arch }}
           path: kubectl-ringmaster-*.tar.gz
@@ -77,15 +79,15 @@ jobs:
       # For keyless signatures.
       id-token: write
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/download-artifact@v4
+      - uses: actions/checkout@v7
+      - uses: actions/download-artifact@v8
         with:
           pattern: plugin-*
           path: assets
           merge-multiple: true
-      - uses: azure/setup-helm@v4
+      - uses: azure/setup-helm@v5
       - uses: sigstore/cosign-installer@v3
-      - uses: docker/login-action@v3
+      - uses: docker/login-action@v4
         with:
           registry: ghcr.io
           username: ${{ github.actor }}

@@ -274,7 +274,8 @@ impl Area {
     fn reach_m(&self, bounds: Bounds) -> f64 {
         match &self.shape {
             Shape::Circle { radius_m } => *radius_m,
-            Shape::Box { width_m, height_m } => (width_m / 2.0).hypot(height_m / 2.0),
+            // `hypot` would need glibc 2.35.
+            Shape::Box { width_m, height_m } => (width_m * width_m + height_m * height_m).sqrt() / 2.0,
             Shape::Polygon(_) => {
                 let Bounds { west, south, east, north } = bounds;
                 let corners = [(west, north), (east, north), (west, south), (east, south)];
