@@ -184,9 +184,9 @@ async fn control(
     context: &Arc<Context>,
     woken: impl Stream<Item = ClusterKey> + Send + 'static,
 ) {
-    let of_cluster = watcher::Config::default().labels("app.kubernetes.io/component=cache");
+    let of_cluster = watch_config().labels("app.kubernetes.io/component=cache");
     let (clusters_store, writer) = reflector::store();
-    let clusters = watcher(scoped::<Trigger>(client, namespace), watcher::Config::default()).default_backoff();
+    let clusters = watcher(scoped::<Trigger>(client, namespace), watch_config()).default_backoff();
     let metrics = Arc::clone(&context.metrics);
     let scope = namespace.unwrap_or_default().to_owned();
     // Every attempt begins with `Init`, even one that fails.
@@ -249,7 +249,7 @@ where
     K: Resource<DynamicType = ()> + Clone + std::fmt::Debug + serde::de::DeserializeOwned + Send + 'static,
 {
     let mut has_warned = false;
-    let events = watcher(api, watcher::Config::default()).default_backoff().filter(move |event| {
+    let events = watcher(api, watch_config()).default_backoff().filter(move |event| {
         if let Err(error) = event
             && !has_warned
         {
@@ -404,6 +404,11 @@ async fn check_crd(client: &Client, options: &Options) -> anyhow::Result<()> {
         }
         tokio::time::sleep(STARTUP_RETRY_INTERVAL).await;
     }
+}
+
+/// A watch whose connection was dropped silently is noticed only when it times out, by default after five minutes.
+fn watch_config() -> watcher::Config {
+    watcher::Config::default().timeout(30)
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::Node;
 use kube::runtime::WatchStreamExt;
-use kube::runtime::watcher::{self, Event, watcher};
+use kube::runtime::watcher::{Event, watcher};
 use kube::{Api, Client, ResourceExt};
 use ringmaster_plan::NodeInterest;
 use ringmaster_plan::observed::{self, Nodes};
@@ -62,7 +62,7 @@ impl NodeSummary {
 
     /// Follows the API server. Never returns.
     pub(super) async fn watch(&self, client: Client, wakeups: &Wakeups) {
-        let config = watcher::Config::default().page_size(PAGE_SIZE);
+        let config = super::watch_config().page_size(PAGE_SIZE);
         let mut events = watcher(Api::<Node>::all(client), config).default_backoff().boxed();
         // The nodes of a list in progress.
         let mut listed = BTreeMap::new();
