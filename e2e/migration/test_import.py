@@ -166,7 +166,7 @@ COMMAND = b"*2\r\n$6\r\nSELECT\r\n$1\r\n0\r\n"
     ("spoil", "cause"),
     [
         (lambda file: file.replace(b"value 77", b"value 78"), "wrong checksum"),
-        (lambda file: b"VALKEY081" + file[9:], "RDB version 81 is newer"),
+        (lambda file: b"VALKEY082" + file[9:], "RDB version 82 is newer"),
         (lambda file: file + COMMAND, "more data follows"),
         slow(lambda _: COMMAND + b"garbage here\r\n", "lacks this command"),
         slow(lambda _: b"", "cut off after 0 bytes"),

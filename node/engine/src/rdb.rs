@@ -39,9 +39,10 @@ pub(crate) const VERSION_WRITTEN: u16 = 9;
 const VERSION_WRITTEN_LIBRARIES: u16 = 10;
 /// From this version on, Redis has types that Valkey lacks.
 const VERSION_OF_REDIS_7_4: u16 = 12;
-const VERSION_OF_REDIS_8_8: u16 = 14;
+const VERSION_OF_REDIS_8_10: u16 = 15;
 /// This version added Valkey's hashes with expiring fields.
 pub(crate) const VERSION_OF_VALKEY_9: u16 = 80;
+const VERSION_OF_VALKEY_9_2: u16 = 81;
 const FOOTER_BYTES: usize = 10;
 /// The stored expiry of a field that has none.
 pub(crate) const NO_EXPIRY: i64 = -1;
@@ -76,12 +77,27 @@ pub(crate) trait RdbType: Sized {
 pub(crate) enum BadPayload {
     #[error("ERR DUMP payload version or checksum are wrong")]
     Frame,
+    #[error("ERR DUMP payload version or checksum are wrong")]
+    TooNew(u16),
     #[error("ERR Bad data format")]
     Format,
     #[error("{STRING_TOO_LONG}")]
     TooLong,
     #[error("{OUT_OF_MEMORY}")]
     TooLarge,
+}
+
+impl BadPayload {
+    /// The error for a key that comes from another server.
+    pub(crate) fn of_key(self, key: &[u8]) -> BadRdb {
+        let what = match self {
+            Self::TooNew(version) => return BadRdb::TooNew(version),
+            Self::Frame => "a dump with a wrong checksum",
+            Self::Format => "an unknown type or damaged data",
+            Self::TooLong | Self::TooLarge => "too large a value",
+        };
+        BadRdb::Unsupported { key: error::quoted(key), what: what.to_owned() }
+    }
 }
 
 /// Serializes a value as DUMP does: its type, the value and the footer.
@@ -168,10 +184,12 @@ fn checked_body(payload: &[u8]) -> Result<(&[u8], u16), BadPayload> {
     let (version, crc) = footer.split_first_chunk::<2>().ok_or(BadPayload::Frame)?;
     let checked = payload.get(..at + 2).or_bug();
     let version = u16::from_le_bytes(*version);
-    if version > VERSION_OF_VALKEY_9 || crc64(checked).to_le_bytes() != *crc {
+    // Redis replicates HIMPORT as a RESTORE without a checksum.
+    let is_unchecked = version == VERSION_OF_REDIS_8_10 && crc == [0; 8];
+    if !is_unchecked && crc64(checked).to_le_bytes() != *crc {
         return Err(BadPayload::Frame);
     }
-    Ok((body, version))
+    if version > VERSION_OF_VALKEY_9_2 { Err(BadPayload::TooNew(version)) } else { Ok((body, version)) }
 }
 
 /// Reads the type of a payload's value.
@@ -198,6 +216,8 @@ pub(crate) mod kind {
 
 /// The opcodes that appear between the keys of a file.
 pub(crate) mod opcode {
+    /// Only in Redis.
+    pub(crate) const HASH_TEMPLATE: u8 = 242;
     /// The meaning of this opcode in Redis.
     pub(crate) const KEY_METADATA: u8 = 243;
     /// The meaning of the same opcode in Valkey.
@@ -239,7 +259,7 @@ mod tests {
     /// Restores a payload with this body and a valid footer, and returns its changes as text.
     fn restored(body: &[u8]) -> Result<Vec<String>, BadPayload> {
         let mut payload = body.to_vec();
-        payload.extend_from_slice(&VERSION_OF_REDIS_8_8.to_le_bytes());
+        payload.extend_from_slice(&VERSION_OF_REDIS_8_10.to_le_bytes());
         let crc = crc64(&payload);
         payload.extend_from_slice(&crc.to_le_bytes());
         let mut writer = RecordWriter::default();

@@ -5,7 +5,7 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
-use ringmaster_engine::{Engine, Fingerprint, UnixMs};
+use ringmaster_engine::{Engine, Fingerprint, UnixMs, script_id};
 use ringmaster_ring::{DATABASES, Database, Slot, SlotRange};
 use ringmaster_runtime::jobs::verify::{KeyCursor, KeyName, KeyPage, Limits, Query, Request, Summary};
 use ringmaster_server::Shared;
@@ -65,7 +65,12 @@ fn summary(engine: &Engine, server: &Shared) -> Summary {
     Summary {
         capacity_bytes: (memory_bytes > 0).then_some(memory_bytes + tier_bytes),
         eviction: engine.limits.eviction().to_string(),
-        libraries: engine.libraries.all().iter().map(|library| (library.name.clone(), library.id())).collect(),
+        libraries: engine
+            .libraries
+            .all()
+            .iter()
+            .map(|library| (library.name.clone(), script_id(&library.code)))
+            .collect(),
         limits: Limits {
             excess_bytes: if memory_bytes > 0 { engine.counted_bytes().saturating_sub(memory_bytes) } else { 0 },
             string_bytes_max: server.string_bytes_max() as u64,

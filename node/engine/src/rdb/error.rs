@@ -3,7 +3,7 @@
 use std::io;
 
 use super::input::{Fault, Input};
-use super::{VERSION_OF_REDIS_8_8, VERSION_OF_VALKEY_9};
+use super::{VERSION_OF_REDIS_8_10, VERSION_OF_VALKEY_9_2};
 
 const KEY_BYTES_SHOWN: usize = 100;
 
@@ -15,7 +15,7 @@ pub enum BadRdb {
     #[error("this is not an RDB file: it begins with {0} instead of REDIS or VALKEY")]
     NotRdb(String),
     #[error(
-        "RDB version {0} is newer than those of Redis 8.8 ({VERSION_OF_REDIS_8_8}) and Valkey 9 ({VERSION_OF_VALKEY_9}): \
+        "RDB version {0} is newer than those of Redis 8.10 ({VERSION_OF_REDIS_8_10}) and Valkey 9.2 ({VERSION_OF_VALKEY_9_2}): \
          use a newer version of Ringmaster"
     )]
     TooNew(u16),

@@ -1,7 +1,9 @@
 //! Reads numbers and strings from a file or a DUMP payload. Each function returns `None` on failure, with the reason in
 //! `fault`.
 
+use std::collections::BTreeMap;
 use std::io::{self, BufRead};
+use std::sync::Arc;
 
 use super::compact::{take, take_array};
 use super::{VERSION_OF_REDIS_7_4, VERSION_OF_VALKEY_9, checksum};
@@ -38,6 +40,8 @@ pub(crate) struct Input<'a> {
     expanded_bytes: usize,
     pub(crate) version: u16,
     pub(crate) fault: Fault,
+    /// The lists of field names that hashes of this file refer to, by ID.
+    pub(crate) hash_templates: BTreeMap<u64, Arc<[Vec<u8>]>>,
 }
 
 /// An RDB length field, which holds either a length or the code of a special string encoding.
@@ -65,6 +69,7 @@ impl<'a> Input<'a> {
             expanded_bytes,
             version,
             fault,
+            hash_templates: BTreeMap::new(),
         }
     }
 
@@ -193,6 +198,12 @@ impl<'a> Input<'a> {
             Length::Encoded(_) => return None,
         }
         Some(out)
+    }
+
+    /// Reads a count, and so many strings.
+    pub(crate) fn strings(&mut self) -> Option<Vec<Vec<u8>>> {
+        let mut buffer = Vec::new();
+        (0..self.length()?).map(|_| self.string(&mut buffer).map(<[u8]>::to_vec)).collect()
     }
 
     pub(crate) fn skip_string(&mut self) -> Option<()> {

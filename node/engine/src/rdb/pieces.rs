@@ -62,8 +62,7 @@ impl Pieces {
         let name = key.name;
         let extension = Extension::read(extension);
         let extension = extension.ok_or_else(|| unsupported(name, "memcached metadata of a newer version".into()))?;
-        let what = "a dump of a newer version or with a wrong checksum";
-        let (mut body, version) = checked_body(payload).map_err(|_| unsupported(name, what.into()))?;
+        let (mut body, version) = checked_body(payload).map_err(|error| error.of_key(name))?;
         let len = body.len() as u64;
         let input = &mut Input::of_payload(&mut body, version, STRING_BYTES_MAX, usize::MAX);
         let kind = payload_kind(input).ok_or_else(|| BadRdb::of_input(input, Some(name)))?;

@@ -13,7 +13,9 @@ use ringmaster_ring::{SLOT_COUNT, ShardId, Slot, SlotRange};
 use super::error::quoted;
 use super::input::Input;
 use super::read::{self, Buffers, foreign};
-use super::{BadRdb, NO_EXPIRY, Pieces, VERSION_OF_REDIS_8_8, VERSION_OF_VALKEY_9, kind, opcode};
+use super::{
+    BadRdb, NO_EXPIRY, Pieces, VERSION_OF_REDIS_8_10, VERSION_OF_VALKEY_9, VERSION_OF_VALKEY_9_2, kind, opcode,
+};
 use crate::keyspace::Extension;
 use crate::time::UnixMs;
 
@@ -158,6 +160,11 @@ impl<'a> RdbReader<'a> {
                 opcode::SLOT_INFO => input.skip_lengths(3)?,
                 opcode::MODULE_AUX => input.length().and_then(|_module| foreign::skip_module_data(input))?,
                 opcode::KEY_METADATA if input.is_redis_dialect() => foreign::skip_key_metadata(input)?,
+                opcode::HASH_TEMPLATE if input.is_redis_dialect() => {
+                    let id = input.length()?;
+                    let fields = input.strings()?;
+                    input.hash_templates.insert(id, fields.into());
+                }
                 opcode::SLOT_IMPORT if input.version >= VERSION_OF_VALKEY_9 => self.read_slot_import()?,
                 opcode::AUX => self.read_aux()?,
                 kind::LIBRARY => self.libraries.push(input.string(&mut self.key)?.to_vec()),
@@ -207,7 +214,8 @@ impl<'a> RdbReader<'a> {
 fn version_of(header: &[u8]) -> Result<u16, BadRdb> {
     let after = |magic: &str| str::from_utf8(header).ok()?.strip_prefix(magic)?.parse::<u16>().ok();
     match (after("REDIS"), after("VALKEY")) {
-        (Some(version @ 1..=VERSION_OF_REDIS_8_8), _) | (_, Some(version @ VERSION_OF_VALKEY_9)) => Ok(version),
+        (Some(version @ 1..=VERSION_OF_REDIS_8_10), _)
+        | (_, Some(version @ VERSION_OF_VALKEY_9..=VERSION_OF_VALKEY_9_2)) => Ok(version),
         (Some(version @ 1..), _) | (_, Some(version @ VERSION_OF_VALKEY_9..)) => Err(BadRdb::TooNew(version)),
         _ => Err(BadRdb::NotRdb(quoted(header))),
     }

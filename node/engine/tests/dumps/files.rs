@@ -6,7 +6,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use proptest::sample::{Index, select};
 use proptest::test_runner::RngSeed;
-use ringmaster_engine::{BadRdb, Engine, Pieces, Protocol, RdbReader, UnixMs};
+use ringmaster_engine::{BadRdb, Engine, Pieces, Protocol, RdbKey, RdbReader, UnixMs};
 use ringmaster_ring::{ShardId, SlotRange};
 
 use crate::common::*;
@@ -105,14 +105,42 @@ fn every_truncation_and_every_changed_byte_is_detected() {
     }
 }
 
+/// No server that writes these versions is packaged yet, so the bytes follow the description of the format.
+#[test]
+fn hash_templates_of_redis_8_10_become_plain_hashes() {
+    let names = b"\x0d\x0d\0\0\0\x02\0\x81a\x02\x81b\x02\xff";
+    let values = b"\x0e\x0e\0\0\0\x03\0\x07\x01\x01\x01\x81x\x02\xff";
+    let file: [&[u8]; 9] = [
+        b"REDIS0015\xf2\x07\x02\x01a\x01b\x1e\x02h1",
+        values,
+        b"\x20\x02h2\x07\xc0\x01\x01x\x1d\x02h3\0",
+        names,
+        values,
+        b"\x1f\x02h4\x01\x02\x01a\x01b",
+        b"\xc0\x01\x01x",
+        b"\xff",
+        &[0; 8],
+    ];
+    let engine = load(&read(&file.concat()[..]).unwrap());
+    let dump = [&b"\x1d\0"[..], names, values, b"\x0f\0", &[0; 8]].concat();
+    let mut pieces = one_shard();
+    pieces.put_dump(RdbKey { db: 0, name: b"h5", expires_at: None }, &dump, b"").unwrap();
+    pieces.take_all().iter().for_each(|(_, piece)| _ = engine.restore(piece, &always).unwrap().unwrap());
+    for key in ["h1", "h2", "h3", "h4", "h5"] {
+        assert_eq!(run(&engine, &format!("HGETALL {key}")), r#"["a" "1" "b" "x"]"#, "{key}");
+    }
+    assert!(read(&[b"REDIS0015\x1e\x02h1", &values[..]].concat()[..]).is_err(), "the template is missing");
+    assert!(read(&[&b"VALKEY081\0\x01k\x01v\xff"[..], &[0; 8]].concat()[..]).is_ok());
+}
+
 #[test]
 fn a_refusal_names_its_cause() {
     let refusal = |file: &[u8], key_suffix: &str| {
         read_filtered(file, one_shard(), |key| key.ends_with(key_suffix.as_bytes())).unwrap_err().to_string()
     };
     for (message, cause) in [
-        (refusal(b"REDIS0015", ""), "RDB version 15 is newer"),
-        (refusal(b"VALKEY081", ""), "RDB version 81 is newer"),
+        (refusal(b"REDIS0016", ""), "RDB version 16 is newer"),
+        (refusal(b"VALKEY082", ""), "RDB version 82 is newer"),
         (refusal(b"<html>\n<head>", ""), r#"it begins with "<html>\n<h""#),
         (refusal(REDIS_8, "vectors"), r#""foreign:vectors" holds a value of the module type vectorset"#),
         (refusal(REDIS_8, "array"), r#""foreign:array" holds an array"#),

@@ -201,19 +201,13 @@ async fn fingerprints(
     let mut all = Vec::new();
     for batch in batches {
         let dumps = server.dump(batch).await?;
-        let digest = move |dump: Option<Dump>| {
-            dump.map_or(Ok(None), |dump| Fingerprint::of_dump(&dump.payload, dump.expires_at, now))
+        let names: Vec<_> = batch.iter().map(|key| key.name.clone()).collect();
+        let digest = move |(name, dump): (Vec<u8>, Option<Dump>)| {
+            dump.map_or(Ok(None), |dump| Fingerprint::of_dump(&name, &dump.payload, dump.expires_at, now))
         };
-        let digests: Vec<_> = blocking(move || Ok(dumps.into_iter().map(digest).collect())).await?;
-        for (key, digest) in batch.iter().zip(digests) {
-            all.push(digest.map_err(|why| {
-                let message = format!(
-                    "{} has a value that Ringmaster cannot read ({why}): add it to skipKeys",
-                    describe_key(key)
-                );
-                Failure::new("UnsupportedValue", message)
-            })?);
-        }
+        all.extend(
+            blocking(move || Ok(names.into_iter().zip(dumps).map(digest).collect::<Result<Vec<_>, _>>()?)).await?,
+        );
     }
     Ok(all)
 }

@@ -10,7 +10,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::hyperloglog::Registers;
 use crate::keyspace::{Entry, StreamChange};
-use crate::rdb;
+use crate::rdb::{self, BadRdb};
 use crate::record::Change;
 use crate::time::UnixMs;
 
@@ -29,11 +29,16 @@ impl Fingerprint {
     /// Digests a reply to DUMP. Returns `None` if the key, or each of its fields, has expired by `now`.
     ///
     /// # Errors
-    /// A message that says why the payload cannot be read.
-    pub fn of_dump(payload: &[u8], expires_at: Option<UnixMs>, now: UnixMs) -> Result<Option<Self>, String> {
+    /// Why the payload cannot be read, in a message that names `key`.
+    pub fn of_dump(
+        key: &[u8],
+        payload: &[u8],
+        expires_at: Option<UnixMs>,
+        now: UnixMs,
+    ) -> Result<Option<Self>, BadRdb> {
         let mut read = Ok(());
         let found = Self::of(expires_at, now, |visit| read = rdb::restore(payload, usize::MAX, usize::MAX, visit));
-        read.map(|()| found).map_err(|error| error.to_string())
+        read.map(|()| found).map_err(|error| error.of_key(key))
     }
 
     pub(super) fn of_entry(entry: &Entry, now: UnixMs) -> Option<Self> {

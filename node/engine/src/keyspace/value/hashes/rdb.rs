@@ -25,6 +25,11 @@ mod kind {
     pub(super) const HASH_LISTPACK_EX_PRE_GA: u8 = 23;
     pub(super) const HASH_METADATA: u8 = 24;
     pub(super) const HASH_LISTPACK_EX: u8 = 25;
+    /// Hashes that share their field names, in a template. A dump includes the names, and a file refers to them by ID.
+    pub(super) const TEMPLATE_LISTPACK: u8 = 29;
+    pub(super) const TEMPLATE_LISTPACK_REF: u8 = 30;
+    pub(super) const TEMPLATE_ARRAY: u8 = 31;
+    pub(super) const TEMPLATE_ARRAY_REF: u8 = 32;
 }
 
 impl RdbType for HashRef<'_> {
@@ -38,6 +43,10 @@ impl RdbType for HashRef<'_> {
         kind::HASH_LISTPACK_EX_PRE_GA,
         kind::HASH_METADATA,
         kind::HASH_LISTPACK_EX,
+        kind::TEMPLATE_LISTPACK,
+        kind::TEMPLATE_LISTPACK_REF,
+        kind::TEMPLATE_ARRAY,
+        kind::TEMPLATE_ARRAY_REF,
     ];
 
     fn read_rdb(kind: u8, input: &mut Input<'_>, buffers: &mut Buffers, visit: Visit<'_>) -> Option<()> {
@@ -57,7 +66,7 @@ impl RdbType for HashRef<'_> {
                 let _earliest_expiry: [u8; 8] = input.array()?;
                 hash_items(Form::Listpack.open(input.string(buffer)?)?, true, visit)
             }
-            _ => None,
+            _ => templated(kind, input, buffer, visit),
         }
     }
 
@@ -135,6 +144,35 @@ fn hash_items(mut items: Items<'_>, has_expiries: bool, visit: Visit<'_>) -> Opt
         field.with_text(|field| value.with_text(|value| set_field(field, value, at, visit)))?;
     }
     Some(())
+}
+
+/// Reads the field names or their ID, and then one value for each name. A listpack of values begins with the ID.
+fn templated(kind: u8, input: &mut Input<'_>, buffer: &mut Vec<u8>, visit: Visit<'_>) -> Option<()> {
+    let included = match kind {
+        kind::TEMPLATE_LISTPACK | kind::TEMPLATE_ARRAY => Some(template_fields(input, buffer)?.into()),
+        _ => None,
+    };
+    if let kind::TEMPLATE_ARRAY | kind::TEMPLATE_ARRAY_REF = kind {
+        let fields = included.or_else(|| input.length().and_then(|id| input.hash_templates.get(&id).cloned()))?;
+        return fields.iter().try_for_each(|field| set_field(field, input.string(buffer)?, None, visit));
+    }
+    let mut values = Form::Listpack.open(input.string(buffer)?)?;
+    let id = values.take_int()?;
+    let fields = included.or_else(|| input.hash_templates.get(&id.cast_unsigned()).cloned())?;
+    fields.iter().try_for_each(|field| values.take()?.with_text(|value| set_field(field, value, None, visit)))?;
+    values.is_empty().then_some(())
+}
+
+/// The names are a listpack after 0, and separate strings after 1.
+fn template_fields(input: &mut Input<'_>, buffer: &mut Vec<u8>) -> Option<Vec<Vec<u8>>> {
+    match input.length()? {
+        0 => {
+            let mut names = Form::Listpack.open(input.string(buffer)?)?;
+            std::iter::from_fn(|| (!names.is_empty()).then(|| Some(names.take()?.text().to_vec()))).collect()
+        }
+        1 => input.strings(),
+        _ => None,
+    }
 }
 
 fn set_field(field: &[u8], value: &[u8], expires_at_ms: Option<i64>, visit: Visit<'_>) -> Option<()> {
