@@ -66,7 +66,7 @@ pub use keyspace::{
     UnknownEviction, tag_of,
 };
 pub use keyspace_scan::{ChunkInfo, Cursor, PendingChunk, Resend, Scan, ScanError, ScanScope, ScanStep};
-pub use libraries::{Function, Libraries, Library, LibraryChange};
+pub use libraries::{Function, Libraries, Library, LibraryChange, LoadId};
 pub use log::{Batch, HeldThrough, Lag, ShardLog, Trimmed};
 pub use permit::{Access, Permit};
 pub use rdb::{BadRdb, Pieces, RdbKey, RdbReader, dump_libraries, read_libraries};

@@ -4,12 +4,13 @@
 //! them. Only the caller's Lua interpreter can determine which functions the code registers, so the caller passes that
 //! list with the code.
 
-use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-use crate::record::{BadRecord, ScriptId, script_id, take_bytes, take_u8, take_varint, write_bytes, write_varint};
+use crate::record::{BadRecord, take_bytes, take_u8, take_varint, write_bytes, write_varint};
 
 /// A library as it was loaded.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,35 +25,27 @@ pub struct Library {
 pub struct Function {
     pub name: String,
     pub description: Option<Vec<u8>>,
-    /// The flags as the library spells them, such as `no-writes`.
+    /// The flags, such as `no-writes`.
     pub flags: Vec<String>,
 }
 
-impl Library {
-    /// The SHA-1 of the library's code.
+/// Tells the loads of libraries apart in this process. Each load has variables of its own, even if its code is the same.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LoadId(u64);
+
+impl LoadId {
     #[must_use]
-    pub fn id(&self) -> ScriptId {
-        script_id(&self.code)
+    pub fn next() -> Self {
+        static NEXT: AtomicU64 = AtomicU64::new(0);
+        Self(NEXT.fetch_add(1, Ordering::Relaxed))
     }
 }
 
-/// A loaded library and its ID, which every call of a function needs.
+/// One load of a library.
 #[derive(Clone, Debug)]
 pub struct LoadedLibrary {
     library: Arc<Library>,
-    id: ScriptId,
-}
-
-impl LoadedLibrary {
-    fn new(library: Library) -> Self {
-        Self { id: library.id(), library: Arc::new(library) }
-    }
-
-    /// Like [`Library::id`], without computing it.
-    #[must_use]
-    pub fn id(&self) -> ScriptId {
-        self.id
-    }
+    pub load: LoadId,
 }
 
 impl Deref for LoadedLibrary {
@@ -98,8 +91,17 @@ impl LibraryChange {
 /// The loaded libraries.
 #[derive(Debug, Default)]
 pub struct Libraries {
-    by_name: RwLock<BTreeMap<String, LoadedLibrary>>,
+    loaded: RwLock<Loaded>,
     bytes: AtomicU64,
+    removals: AtomicU64,
+    flushes: AtomicU64,
+}
+
+#[derive(Debug, Default)]
+struct Loaded {
+    by_name: BTreeMap<String, LoadedLibrary>,
+    /// By the names of their functions, in lower case.
+    by_function: BTreeMap<String, LoadedLibrary>,
 }
 
 /// The opcodes of library changes in records.
@@ -118,21 +120,29 @@ impl Libraries {
     }
 
     pub fn all(&self) -> Vec<Arc<Library>> {
-        self.by_name
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .values()
-            .map(|loaded| Arc::clone(&loaded.library))
-            .collect()
+        self.read().by_name.values().map(|loaded| Arc::clone(&loaded.library)).collect()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.read().by_name.is_empty()
+    }
+
+    pub fn loads(&self) -> BTreeSet<LoadId> {
+        self.read().by_name.values().map(|loaded| loaded.load).collect()
+    }
+
+    /// How often a single library was replaced or deleted.
+    pub fn removals(&self) -> u64 {
+        self.removals.load(Ordering::Acquire)
+    }
+
+    pub fn flushes(&self) -> u64 {
+        self.flushes.load(Ordering::Acquire)
     }
 
     /// The library that defines a function. The name is case-insensitive.
-    pub fn defining(&self, function: &[u8]) -> Option<LoadedLibrary> {
-        let libraries = self.by_name.read().unwrap_or_else(PoisonError::into_inner);
-        let has = |library: &&LoadedLibrary| {
-            library.functions.iter().any(|known| known.name.as_bytes().eq_ignore_ascii_case(function))
-        };
-        libraries.values().find(has).cloned()
+    pub fn defining(&self, function: &str) -> Option<LoadedLibrary> {
+        self.read().by_function.get(&function.to_ascii_lowercase()).cloned()
     }
 
     /// Encodes each library as a change that adds it.
@@ -146,7 +156,10 @@ impl Libraries {
     }
 
     pub(crate) fn clear(&self) {
-        self.modify(BTreeMap::clear);
+        let mut loaded = self.write();
+        *loaded = Loaded::default();
+        self.bytes.store(0, Ordering::Relaxed);
+        self.flushes.fetch_add(1, Ordering::AcqRel);
     }
 
     /// Applies an encoded change from a record.
@@ -154,61 +167,86 @@ impl Libraries {
         let rest = &mut change;
         match take_u8(rest).ok_or(BadRecord::Short)? {
             op::FLUSH => self.clear(),
-            op::DELETE => {
-                let name = take_text(rest).ok_or(BadRecord::Short)?;
-                self.modify(|libraries| drop(libraries.remove(&name)));
-            }
-            op::PUT => {
-                let library = LoadedLibrary::new(take_library(rest).ok_or(BadRecord::Short)?);
-                self.modify(|libraries| drop(libraries.insert(library.name.clone(), library)));
-            }
+            op::DELETE => self.remove(&mut self.write(), &take_text(rest).ok_or(BadRecord::Short)?),
+            op::PUT => self.put(take_library(rest).ok_or(BadRecord::Short)?),
             other => return Err(BadRecord::Operation(other)),
         }
         Ok(())
     }
 
-    fn modify(&self, modify: impl FnOnce(&mut BTreeMap<String, LoadedLibrary>)) {
-        let mut libraries = self.by_name.write().unwrap_or_else(PoisonError::into_inner);
-        modify(&mut libraries);
-        let bytes = libraries.values().map(|library| library.code.len() as u64).sum();
-        self.bytes.store(bytes, Ordering::Relaxed);
+    fn put(&self, library: Library) {
+        let mut loaded = self.write();
+        self.remove(&mut loaded, &library.name);
+        self.bytes.fetch_add(library.code.len() as u64, Ordering::Relaxed);
+        let new = LoadedLibrary { library: Arc::new(library), load: LoadId::next() };
+        loaded.by_function.extend(new.function_keys().map(|key| (key, new.clone())));
+        loaded.by_name.insert(new.name.clone(), new);
+    }
+
+    fn remove(&self, loaded: &mut Loaded, name: &str) {
+        let Some(old) = loaded.by_name.remove(name) else { return };
+        for key in old.function_keys() {
+            // One change may move a function to another library, which is put first.
+            if let Entry::Occupied(entry) = loaded.by_function.entry(key)
+                && entry.get().load == old.load
+            {
+                entry.remove();
+            }
+        }
+        self.bytes.fetch_sub(old.code.len() as u64, Ordering::Relaxed);
+        self.removals.fetch_add(1, Ordering::AcqRel);
+    }
+
+    fn read(&self) -> RwLockReadGuard<'_, Loaded> {
+        self.loaded.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn write(&self) -> RwLockWriteGuard<'_, Loaded> {
+        self.loaded.write().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// How many bytes of code an accepted change adds.
     pub(crate) fn growth(&self, change: &LibraryChange) -> usize {
         let LibraryChange::Put { libraries, flush, .. } = change else { return 0 };
-        let known = self.by_name.read().unwrap_or_else(PoisonError::into_inner);
-        let replaced = known.values().filter(|old| *flush || libraries.iter().any(|new| new.name == old.name));
+        let known = self.read();
+        let replaced = libraries.iter().filter_map(|new| known.by_name.get(&new.name)).map(|old| old.code.len());
         let added: usize = libraries.iter().map(|new| new.code.len()).sum();
-        added.saturating_sub(replaced.map(|old| old.code.len()).sum())
+        added.saturating_sub(if *flush { self.bytes() as usize } else { replaced.sum() })
     }
 
     /// Returns the error reply if a change must be refused. The libraries cannot change meanwhile, because every change
     /// needs the lane that the caller holds.
     pub(crate) fn check(&self, change: &LibraryChange) -> Result<(), String> {
-        let known = self.by_name.read().unwrap_or_else(PoisonError::into_inner);
+        let known = self.read();
         match change {
             LibraryChange::Flush => Ok(()),
-            LibraryChange::Delete { name } if known.contains_key(name) => Ok(()),
+            LibraryChange::Delete { name } if known.by_name.contains_key(name) => Ok(()),
             LibraryChange::Delete { .. } => Err("ERR Library not found".into()),
             LibraryChange::Put { libraries, flush, replace } => {
-                let is_new = |name: &String| libraries.iter().any(|library| library.name == *name);
-                let retained = || known.values().filter(|library| !(*flush || *replace && is_new(&library.name)));
-                for (at, library) in libraries.iter().enumerate() {
-                    let others = || retained().map(|known| &**known).chain(libraries.iter().take(at));
-                    if others().any(|other| other.name == library.name) {
+                let new_names: BTreeSet<_> = libraries.iter().map(|library| &library.name).collect();
+                let stays = |old: &LoadedLibrary| !(*flush || *replace && new_names.contains(&old.name));
+                let mut earlier_names = BTreeSet::new();
+                let mut earlier_functions = BTreeSet::new();
+                for library in libraries {
+                    if known.by_name.get(&library.name).is_some_and(stays) || !earlier_names.insert(&library.name) {
                         return Err(format!("ERR Library '{}' already exists", library.name));
                     }
-                    let is_taken = |name: &str| {
-                        others().flat_map(|other| &other.functions).any(|other| other.name.eq_ignore_ascii_case(name))
-                    };
-                    if let Some(function) = library.functions.iter().find(|function| is_taken(&function.name)) {
-                        return Err(format!("ERR Function {} already exists", function.name));
+                    for (function, key) in library.functions.iter().zip(library.function_keys()) {
+                        if known.by_function.get(&key).is_some_and(stays) || earlier_functions.contains(&key) {
+                            return Err(format!("ERR Function {} already exists", function.name));
+                        }
                     }
+                    earlier_functions.extend(library.function_keys());
                 }
                 Ok(())
             }
         }
+    }
+}
+
+impl Library {
+    fn function_keys(&self) -> impl Iterator<Item = String> {
+        self.functions.iter().map(|function| function.name.to_ascii_lowercase())
     }
 }
 

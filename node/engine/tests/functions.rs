@@ -2,7 +2,6 @@
 use crate::common::{NOW, always, engine, replicate};
 use ringmaster_engine::{
     Ctx, Cursor, Engine, ExecOutcome, Function, Library, LibraryChange, ReplyBuf, dump_libraries, read_libraries,
-    script_id,
 };
 use ringmaster_ring::{Database, Seq};
 
@@ -40,14 +39,13 @@ fn libraries_are_replicated_by_records_and_by_full_syncs() {
     }
     for side in [&primary, &copy, &synced] {
         assert_eq!(side.libraries.all().len(), 2);
-        assert_eq!(side.libraries.defining(b"g").as_deref(), Some(&library("b", "g")));
-        assert_eq!(side.libraries.defining(b"g").unwrap().id(), script_id(b"b"));
-        assert!(side.libraries.defining(b"h").is_none());
+        assert_eq!(side.libraries.defining("g").as_deref(), Some(&library("b", "g")));
+        assert!(side.libraries.defining("h").is_none());
     }
     assert_eq!(change(&primary, &LibraryChange::Delete { name: "a".into() }), "");
     assert_eq!(change(&primary, &LibraryChange::Delete { name: "a".into() }), "-ERR Library not found\r\n");
     replicate(&primary, &copy);
-    assert!(copy.libraries.defining(b"f").is_none());
+    assert!(copy.libraries.defining("f").is_none());
     change(&primary, &LibraryChange::Flush);
     replicate(&primary, &copy);
     assert!(copy.libraries.all().is_empty());

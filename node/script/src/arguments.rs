@@ -252,10 +252,10 @@ unsafe fn write_failure(lua: *mut ffi::lua_State, failure: Failure, out: &mut Ve
     };
     if matches!(failure, Failure::Argument(..) | Failure::Message(_))
         && let (_, Some(source), line @ 0..) = frame(1)
-        && source == c"@user_script"
+        && let Ok(source @ ("@user_script" | "@user_function")) = source.to_str()
     {
         // Writing to a vector cannot fail.
-        drop(write!(out, "user_script:{line}: "));
+        drop(write!(out, "{}:{line}: ", source.trim_start_matches('@')));
     }
     let is_reply = matches!(failure, Failure::Reply(_));
     match failure {

@@ -130,17 +130,7 @@ fn switch_setting(
         return Err(Failure::Argument(2, "found too many arguments".into()));
     }
     let mut changed = call.settings.get();
-    let value = match call.args.value(1) {
-        None | Some(Item::Nil) => *field(&mut changed),
-        Some(Item::Boolean(false)) => Switch::Off,
-        Some(Item::Boolean(true)) => Switch::On,
-        Some(_) => match call.args.string(1)? {
-            b"off" => Switch::Off,
-            b"on" => Switch::On,
-            b"null" if allows_null => Switch::Null,
-            other => return Err(Failure::Argument(1, format!("invalid option '{}'", String::from_utf8_lossy(other)))),
-        },
-    };
+    let value = first_as_switch(&call.args, allows_null)?.unwrap_or(*field(&mut changed));
     *field(&mut changed) = value;
     call.settings.set(changed);
     match value {
@@ -149,11 +139,25 @@ fn switch_setting(
     }
 }
 
+fn first_as_switch(args: &Arguments, allows_null: bool) -> JsonResult<Option<Switch>> {
+    Ok(Some(match args.value(1) {
+        None | Some(Item::Nil) => return Ok(None),
+        Some(Item::Boolean(false)) => Switch::Off,
+        Some(Item::Boolean(true)) => Switch::On,
+        Some(_) => match args.string(1)? {
+            b"off" => Switch::Off,
+            b"on" => Switch::On,
+            b"null" if allows_null => Switch::Null,
+            other => return Err(Failure::Argument(1, format!("invalid option '{}'", String::from_utf8_lossy(other)))),
+        },
+    }))
+}
+
 /// Sets those of the three settings for sparse arrays that have an argument, and returns all three.
 fn sparse_settings(call: &mut Call<'_, Settings>) -> JsonResult<()> {
     let mut changed = call.settings.get();
-    if call.args.has(1) {
-        changed.sparse_as_object = !matches!(call.args.value(1), Some(Item::Boolean(false)));
+    if let Some(switch) = first_as_switch(&call.args, false)? {
+        changed.sparse_as_object = switch == Switch::On;
     }
     for (number, field) in [(2, &mut changed.sparse_ratio), (3, &mut changed.sparse_safe)] {
         let value = usize::try_from(call.args.integer_or(number, *field as i64)?);

@@ -5,6 +5,8 @@
 //! need any key. The analysis is conservative: it returns `true` only if the script cannot reach another key, whatever
 //! its arguments are.
 
+use std::collections::BTreeSet;
+
 use ringmaster_engine::{CommandSpec, Flags, Handler, Keys, lookup};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,6 +23,9 @@ enum Token<'a> {
 const FORBIDDEN_NAMES: [&[u8]; 9] =
     [b"_G", b"getfenv", b"setfenv", b"load", b"loadstring", b"rawset", b"setmetatable", b"getmetatable", b"debug"];
 
+/// A variable counts as assigned if the list that it is in goes on for more tokens.
+const LIST_TOKENS_MAX: usize = 1_000;
+
 /// Returns whether the script uses only keys from its `KEYS` table.
 pub(crate) fn uses_declared_keys_alone(source: &[u8]) -> bool {
     let Some(tokens) = tokenize(source) else { return false };
@@ -32,7 +37,7 @@ pub(crate) fn uses_declared_keys_alone(source: &[u8]) -> bool {
 struct Analyzer<'a> {
     tokens: &'a [Token<'a>],
     /// Local variables that are aliases of declared keys.
-    aliases: Vec<&'a [u8]>,
+    aliases: BTreeSet<&'a [u8]>,
 }
 
 impl<'a> Analyzer<'a> {
@@ -56,7 +61,7 @@ impl<'a> Analyzer<'a> {
             // Only reading an element is allowed. Any other use of the table could change it.
             b"KEYS" => self.end_of_key(at).is_some_and(|end| !self.may_be_assigned(end)),
             b"function" => !self.parameters(at).any(|name| self.is_reserved(name)),
-            name if self.aliases.contains(&name) => {
+            name if self.aliases.contains(name) => {
                 declared_alias(self.tokens, at).is_some() || !self.may_be_assigned(at.saturating_add(1))
             }
             _ => true,
@@ -64,7 +69,7 @@ impl<'a> Analyzer<'a> {
     }
 
     fn is_reserved(&self, name: &[u8]) -> bool {
-        matches!(name, b"redis" | b"server" | b"KEYS") || self.aliases.contains(&name)
+        matches!(name, b"redis" | b"server" | b"KEYS") || self.aliases.contains(name)
     }
 
     fn parameters(&self, function: usize) -> impl Iterator<Item = &'a [u8]> + use<'a> {
@@ -80,8 +85,9 @@ impl<'a> Analyzer<'a> {
     fn may_be_assigned(&self, end: usize) -> bool {
         let mut depth = 0_usize;
         let mut expects_name = false;
-        for token in self.tokens.get(end..).unwrap_or_default() {
+        for (count, token) in self.tokens.get(end..).unwrap_or_default().iter().enumerate() {
             match token {
+                _ if count == LIST_TOKENS_MAX => return true,
                 Token::Symbol(b"(" | b"[" | b"{") => depth = depth.saturating_add(1),
                 Token::Symbol(b")" | b"]" | b"}") if depth == 0 => return false,
                 Token::Symbol(b")" | b"]" | b"}") => (depth, expects_name) = (depth.saturating_sub(1), false),

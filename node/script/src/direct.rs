@@ -42,7 +42,7 @@ const NUMBER_BYTES: usize = 32;
 /// its error, as converted by `describe`.
 pub(crate) fn run(
     lua: &Lua,
-    script: &Function,
+    script: &RegistryKey,
     (globals, describe): (&RegistryKey, &RegistryKey),
     (keys, args): (&[&[u8]], &[&[u8]]),
     mut write_reply: impl FnMut(Item<'_>) -> ValueResult<()>,

@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use mlua::{Error, Function, Lua, LuaOptions, RegistryKey, Result, StdLib, Table, Value, WeakLua};
-use ringmaster_engine::{ParseLimits, ParseStatus, Protocol, ReplyBuf, RequestParser, ScriptId, text_of, write_double};
+use ringmaster_engine::{
+    LoadId, ParseLimits, ParseStatus, Protocol, ReplyBuf, RequestParser, ScriptId, text_of, write_double,
+};
 
 use crate::current::CurrentHost;
 use crate::random::Random;
@@ -13,14 +15,14 @@ use crate::values::Item;
 use crate::work::WorkMeter;
 use crate::{declared_keys, direct, guards, interrupt, patterns, reply};
 use library::Library;
-pub use library::{Function as LibraryFunction, library_name};
+pub use library::library_name;
 
 /// How much memory an interpreter may always retain between scripts.
 const RETAINED_BYTES: usize = 2 << 20;
 /// How much of the scratch buffer is retained between calls of library functions.
 const SCRATCH_BYTES_MAX: usize = 64 << 10;
-/// How many compiled scripts are cached.
-const COMPILED_MAX: usize = 1_000;
+/// Compiled scripts may take 1/N of the memory limit.
+const COMPILED_DIVISOR: usize = 4;
 /// A strict interpreter assumes that a longer script uses undeclared keys. The analysis can take quadratic time.
 const ANALYZED_BYTES_MAX: usize = 16 << 10;
 /// The most arguments that a script may pass to one command.
@@ -99,7 +101,8 @@ pub trait Host {
 #[derive(Debug)]
 pub struct Script {
     name: ScriptName,
-    function: Function,
+    /// In the registry, because `mlua` has room for only 8,000 references of its own.
+    function: RegistryKey,
     declared: ScriptFlags,
     uses_declared_keys_alone: bool,
 }
@@ -141,11 +144,13 @@ pub struct Interpreter {
     /// The error handler, which converts a script's uncaught error to a table.
     describe: RegistryKey,
     env: Table,
-    compiled: RefCell<BTreeMap<ScriptId, Rc<Script>>>,
-    /// The environment of function libraries, the Lua function that loads one, and the cache of loaded libraries.
+    /// The compiled scripts with the memory that each takes, and the sum of that.
+    compiled: RefCell<BTreeMap<ScriptId, (Rc<Script>, usize)>>,
+    compiled_bytes: Cell<usize>,
+    /// The environment of function libraries, the Lua function that loads one, and those whose code has run.
     library_env: Table,
     load_library: RegistryKey,
-    libraries: RefCell<BTreeMap<ScriptId, Rc<Library>>>,
+    libraries: RefCell<BTreeMap<LoadId, Library>>,
     state: Rc<State>,
     /// The memory use above which `shrink` collects garbage.
     retained_bytes_max: Cell<usize>,
@@ -186,6 +191,7 @@ impl Interpreter {
         let libraries = StdLib::TABLE | StdLib::STRING | StdLib::MATH | StdLib::OS;
         let lua = Lua::new_with(libraries, LuaOptions::new())?;
         lua.set_memory_limit(limits.memory_bytes_max)?;
+        lua.load(include_str!("collector.lua")).set_name("=collector").call::<()>(limits.memory_bytes_max >> 10)?;
         patterns::install(&lua)?;
         let mut reply_buf = ReplyBuf::default();
         reply_buf.limit(limits.memory_bytes_max);
@@ -214,6 +220,7 @@ impl Interpreter {
             lua,
             env,
             compiled: RefCell::default(),
+            compiled_bytes: Cell::new(0),
             library_env,
             libraries: RefCell::default(),
             state,
@@ -232,21 +239,27 @@ impl Interpreter {
         self.state.abort_reason.get()
     }
 
-    /// Call this after each script. Collects garbage if memory use has doubled since the last such collection and
-    /// exceeds `RETAINED_BYTES`.
+    /// Collects the garbage of earlier scripts if there may be much, because a large allocation of the next script would
+    /// not wait for the collector.
     pub fn shrink(&self) {
         if self.lua.used_memory() > self.retained_bytes_max.get() {
-            // Collection fails only if a finaliser does, and scripts have none.
-            drop(self.lua.gc_collect());
+            self.collect();
             self.state.reply_buf.borrow_mut().shrink();
-            self.retained_bytes_max.set(self.lua.used_memory().saturating_mul(2).max(RETAINED_BYTES));
         }
+    }
+
+    fn collect(&self) {
+        // Collection fails only if a finaliser does, and scripts have none.
+        drop(self.lua.gc_collect());
+        let live_bytes = self.lua.used_memory();
+        let room_bytes = self.state.memory_bytes_max.saturating_sub(live_bytes);
+        self.retained_bytes_max.set(live_bytes + live_bytes.max(RETAINED_BYTES).min(room_bytes / 4));
     }
 
     /// Returns a script from the cache of compiled scripts.
     #[must_use]
     pub fn compiled(&self, id: &ScriptId) -> Option<Rc<Script>> {
-        self.compiled.borrow().get(id).cloned()
+        self.compiled.borrow().get(id).map(|(script, _)| Rc::clone(script))
     }
 
     /// Compiles a body, unless it is already cached.
@@ -270,50 +283,55 @@ impl Interpreter {
         if let Some(cached) = self.compiled(id) {
             return Ok(cached);
         }
-        self.reclaim_memory();
+        self.shrink();
         let (declared, source) = parse_shebang(body)?;
+        let bytes_before = self.lua.used_memory();
         let function = interrupt::compile(&self.lua, source, format!("@{USER_SCRIPT}").as_bytes(), must_stop)
             .and_then(|compiled| compiled.map_err(|reason| Error::runtime(reason.to_string_lossy())))
             .and_then(|function| function.set_environment(self.env.clone()).map(|_| function))
+            .and_then(|function| self.lua.create_registry_value(function))
             .map_err(|error| format!("ERR Error compiling script (new function): {}", describe(&error)))?;
         let is_analyzed = !self.state.is_strict || source.len() <= ANALYZED_BYTES_MAX;
         let uses_declared_keys_alone = is_analyzed && declared_keys::uses_declared_keys_alone(source);
         let script = Rc::new(Script { name: ScriptName::Id(*id), function, declared, uses_declared_keys_alone });
-        let mut compiled = self.compiled.borrow_mut();
-        if compiled.len() >= COMPILED_MAX {
-            compiled.clear();
-        }
-        compiled.insert(*id, Rc::clone(&script));
+        // A collection may have run meanwhile.
+        let bytes = self.lua.used_memory().saturating_sub(bytes_before).max(body.len());
+        self.make_room(id, bytes);
+        self.compiled.borrow_mut().insert(*id, (Rc::clone(&script), bytes));
+        self.compiled_bytes.update(|sum| sum + bytes);
         Ok(script)
     }
 
-    /// Frees memory so that garbage from earlier scripts cannot make the next one fail. On its own, Lua's collector
-    /// waits until memory use is twice the last live size, which may exceed the limit, and a failed allocation does not
-    /// trigger it.
-    fn reclaim_memory(&self) {
-        if self.lua.used_memory() > self.state.memory_bytes_max / 2 {
-            // Collection fails only if a finaliser does, and scripts have none.
-            drop(self.lua.gc_collect());
-            if self.lua.used_memory() > self.state.memory_bytes_max / 2 {
-                self.forget_compiled();
-                drop(self.lua.gc_collect());
-            }
+    /// Forgets scripts until one more of `bytes` fits. IDs are hashes, so those next to `id` are a random choice.
+    fn make_room(&self, id: &ScriptId, bytes: usize) {
+        let victim = || {
+            let compiled = self.compiled.borrow();
+            compiled.range(*id..).next().or(compiled.first_key_value()).map(|(id, _)| *id)
+        };
+        while self.compiled_bytes.get() + bytes > self.state.memory_bytes_max / COMPILED_DIVISOR
+            && let Some(victim) = victim()
+        {
+            self.forget(&victim);
         }
     }
 
     /// Removes one script from the cache of compiled scripts.
     pub fn forget(&self, id: &ScriptId) {
-        self.compiled.borrow_mut().remove(id);
+        let bytes = self.compiled.borrow_mut().remove(id).map_or(0, |(_, bytes)| bytes);
+        self.compiled_bytes.update(|sum| sum - bytes);
+        self.lua.expire_registry_values();
     }
 
     /// Clears the cache of compiled scripts, whose bodies may have been deleted.
     pub fn forget_compiled(&self) {
         self.compiled.borrow_mut().clear();
+        self.compiled_bytes.set(0);
+        self.lua.expire_registry_values();
     }
 
     /// Runs a script that this interpreter has compiled. Writes one reply.
     pub fn run(&self, script: &Script, (keys, args): (&[&[u8]], &[&[u8]]), host: &mut dyn Host, reply: &mut ReplyBuf) {
-        self.reclaim_memory();
+        self.shrink();
         self.state.protocol.set(Protocol::Resp2);
         self.state.random.replace(Random::default());
         self.state.abandoned.set(false);
@@ -526,6 +544,8 @@ pub(crate) fn describe(error: &Error) -> String {
 
 #[cfg(test)]
 mod conversion_tests;
+#[cfg(test)]
+mod memory_tests;
 #[cfg(test)]
 mod native_tests;
 #[cfg(test)]

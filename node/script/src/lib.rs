@@ -5,8 +5,8 @@
 //! and what happens to its writes. This crate sees no data. A script that runs on a [`Fiber`] can be suspended whenever
 //! the host is polled.
 //!
-//! Scripts leave no state behind: they can neither create globals nor modify the libraries. `prelude.lua` builds this
-//! sandbox.
+//! Scripts can neither create globals nor modify the libraries. `prelude.lua` builds this sandbox. Only the settings of
+//! `cjson` and the variables of function libraries outlive a script.
 
 mod arguments;
 mod bit;
@@ -31,7 +31,6 @@ mod work;
 
 pub use fiber::{Fiber, Progress, ResumeAction, Stack, is_on_fiber, suspend};
 pub use interpreter::{
-    Host, HostReply, Interpreter, LibraryFunction, Limits, OUT_OF_MEMORY, REDIS_VERSION, Script, ScriptFlags, Tick,
-    library_name,
+    Host, HostReply, Interpreter, Limits, OUT_OF_MEMORY, REDIS_VERSION, Script, ScriptFlags, Tick, library_name,
 };
 pub use loading::{LoadHost, compile_library, log, run_library};

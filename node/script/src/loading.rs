@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use ringmaster_engine::{Function, Library, ReplyBuf, script_id};
+use ringmaster_engine::{Library, ReplyBuf};
 
 use crate::{Host, HostReply, Interpreter, Limits, Tick, library_name};
 
@@ -51,13 +51,8 @@ pub fn compile_library(code: &[u8]) -> Result<Library, String> {
 /// The error that FUNCTION LOAD would reply with.
 pub fn run_library(interpreter: &Interpreter, code: &[u8]) -> Result<Library, String> {
     let name = library_name(code)?;
-    let registered = interpreter.library(&script_id(code), code, &mut LoadHost::default())?;
-    let functions = registered.iter().map(|function| Function {
-        name: function.name.clone(),
-        description: function.description.clone(),
-        flags: function.flags.clone(),
-    });
-    Ok(Library { name, code: code.into(), functions: functions.collect() })
+    let functions = interpreter.inspect_library(code, &mut LoadHost::default())?;
+    Ok(Library { name, code: code.into(), functions })
 }
 
 /// Writes a script's `redis.log` message to the member's log.

@@ -44,7 +44,7 @@ local globals = {
   assert = assert, error = error, getmetatable = getmetatable, ipairs = ipairs, next = next, pairs = pairs,
   pcall = pcall, xpcall = native.xpcall, rawequal = rawequal, rawget = rawget, select = select,
   tonumber = tonumber, tostring = tostring, type = type, unpack = native.unpack, _VERSION = _VERSION,
-  setmetatable = setmetatable, rawset = rawset, collectgarbage = collectgarbage,
+  setmetatable = setmetatable, rawset = rawset, collectgarbage = collectgarbage, gcinfo = gcinfo,
   loadstring = function(text, name)
     local kind = type(text)
     if kind == 'number' then
@@ -124,8 +124,8 @@ local function register_named(given)
   end
   local flags = {}
   for i, flag in ipairs(given.flags or {}) do
-    if not FLAGS[flag] then return nil, 'ERR unknown flag given' end
-    flags[i] = flag
+    flags[i] = type(flag) == 'string' and flag:lower()
+    if not FLAGS[flags[i]] then return nil, 'ERR unknown flag given' end
   end
   if not given.function_name then return nil, 'ERR server.register_function must get a function name argument' end
   if not given.callback then return nil, 'ERR server.register_function must get a callback argument' end
@@ -134,6 +134,7 @@ local function register_named(given)
     { name = tostring(given.function_name), callback = given.callback, description = description, flags = flags }
 end
 local function register_function(...)
+  if not registered then return nil, 'ERR server.register_function can only be called on FUNCTION LOAD command' end
   local count, name, callback = select('#', ...), ...
   if count == 1 then
     if type(name) == 'table' then return register_named(name) end
@@ -164,13 +165,14 @@ local function load_library(code)
   registered, library_meta.__index = {}, loader_globals
   -- Lua's own `xpcall` does not raise an abort again, but it has no room for its status after many results, so these are dropped.
   local ok, err = xpcall(function() code() end, describe)
-  library_meta.__index = library_globals
+  local functions = registered
+  registered, library_meta.__index = nil, library_globals
   if not ok then return nil, type(err) == 'table' and err.err or 'ERR ' .. tostring(err) end
-  for _, made in ipairs(registered) do
+  for _, made in ipairs(functions) do
     local callback = made.callback
     made.run = function() return callback(rawget(globals, 'KEYS'), rawget(globals, 'ARGV')) end
   end
-  return registered
+  return functions
 end
 
 return describe, globals, env, library_env, load_library

@@ -76,3 +76,25 @@ fn clusterscan_continues_from_shard_to_shard() {
     assert_eq!(found, ["2", "b", "{b}2"]);
     assert_eq!(moved, "-MOVED 8192 127.0.0.1:7003", "the scan continues at the other shard");
 }
+
+#[test]
+fn variables_and_settings_last_until_their_owner_is_replaced_or_flushed() {
+    let node = node();
+    let mut client = node.connect();
+    let tally = "#!lua name=tally\nlocal calls = 0\n\
+                 redis.register_function('tally', function() calls = calls + 1 return calls end)\n\
+                 redis.register_function('price', function() return cjson.encode(1234.56) end)";
+    for removal in ["PING", "FUNCTION FLUSH", "FUNCTION DELETE tally"] {
+        client.ask(removal);
+        assert_eq!(load(&mut client, tally), "tally");
+        assert_eq!(client.ask("FCALL tally 0"), "1", "{removal}");
+        assert_eq!([load(&mut client, COUNTER), client.ask("SCRIPT FLUSH")], ["counter", "OK"]);
+        assert_eq!(client.ask("FCALL TALLY 0"), "2", "{removal}");
+    }
+    assert_eq!([load(&mut client, tally), client.ask("FCALL tally 0")], ["tally", "1"]);
+
+    let price = "EVAL return(cjson.encode(1234.56)) 0";
+    assert_eq!(client.ask("EVAL return(cjson.encode_number_precision(2)) 0"), "2");
+    let replies = [price, "FCALL price 0", "SCRIPT FLUSH", price].map(|request| client.ask(request));
+    assert_eq!(replies, ["1.2e+03", "1234.56", "OK", "1234.56"]);
+}

@@ -488,9 +488,16 @@ impl<'g> Generator<'g> {
                 _ => format!("{:.2}", rng.gen_range(0.0..150.0)),
             },
             "unit" => ["m", "km", "mi", "ft", "KM", "km", "km"][rng.gen_range(0..7)].to_owned(),
-            "function" => ["get", "set", "count", "fail", "who", "nothing"][rng.gen_range(0..6)].to_owned(),
+            "function" => {
+                ["get", "set", "count", "fail", "who", "tally", "price", "nothing"][rng.gen_range(0..8)].to_owned()
+            }
             "library" => {
-                const LIBRARIES: [&str; 9] = [
+                const LIBRARIES: [&str; 12] = [
+                    "#!lua name=five\nlocal calls = 0\nredis.register_function('tally', function() calls = calls + 1 return calls end)",
+                    "#!lua name=five\nlocal seen = {}\nredis.register_function{function_name='tally', flags={'NO-WRITES'},\n\
+                     callback=function(k, a) seen[#seen + 1] = #a return seen end}",
+                    "#!lua name=six\nredis.register_function('price', function(k) local before = cjson.encode(1234.56)\n\
+                     cjson.encode_number_precision(#k + 2) return before end)",
                     "#!lua name=one\nredis.register_function('set', function(k, a) return redis.call('SET', k[1], a[1]) end)",
                     "#!lua name=one\nredis.register_function('set', function(k, a) return {#k, #a} end)\n\
                      redis.register_function('count', function(k) return redis.call('EXISTS', unpack(k)) end)",
@@ -503,7 +510,9 @@ impl<'g> Generator<'g> {
                     "#!lua name=four\nreturn redis.call('GET', 'a')",
                     "#!lua name=four\n",
                 ];
-                LIBRARIES[rng.gen_range(0..9)].to_owned()
+                // The first three keep state, which a handover loses.
+                let has_handovers = self.profile.in_cluster || self.profile.has_replica;
+                LIBRARIES[rng.gen_range(if has_handovers { 3 } else { 0 }..LIBRARIES.len())].to_owned()
             }
             // A key that nothing is ever written to.
             "none" => format!("{prefix}none"),

@@ -19,7 +19,7 @@ impl Engine {
             return reply.error(error);
         }
         let mut changes = change.encode();
-        if self.libraries.all().is_empty() {
+        if self.libraries.is_empty() {
             changes.retain(|change| change != Libraries::FLUSH);
         }
         for change in &changes {

@@ -248,7 +248,7 @@ impl Engine {
     /// Deletes the libraries of a shard without slots: they remain from an abandoned import, or from when clients still
     /// used the shard. Returns `false` if the write was not permitted.
     fn clear_stale_libraries(&self, permit: Permit<'_>) -> bool {
-        if self.libraries.all().is_empty() || self.slots.owns_any() {
+        if self.libraries.is_empty() || self.slots.owns_any() {
             return true;
         }
         let lanes = self.lanes.lock_many(&[0]);

@@ -35,6 +35,9 @@ pub struct ScriptCaches {
     buckets: RwLock<BTreeMap<BucketId, ScriptCache>>,
     /// The size of all buckets' bodies.
     bucket_bytes: AtomicU64,
+    /// How often any cache was flushed, and that count after the last flush of each.
+    flushes: AtomicU64,
+    last_flushes: RwLock<BTreeMap<Option<BucketId>, u64>>,
 }
 
 impl ScriptCaches {
@@ -65,6 +68,16 @@ impl ScriptCaches {
         self.cluster.generation.load(Ordering::Acquire)
     }
 
+    /// How often any cache was flushed.
+    pub fn flushes(&self) -> u64 {
+        self.flushes.load(Ordering::Acquire)
+    }
+
+    /// Whether this cache was flushed after there had been so many `flushes`.
+    pub fn was_flushed_after(&self, bucket: Option<BucketId>, flushes: u64) -> bool {
+        self.last_flushes.read().unwrap_or_else(PoisonError::into_inner).get(&bucket) > Some(&flushes)
+    }
+
     /// How many scripts the cluster's cache holds, and their size in bytes.
     pub fn size(&self) -> (usize, usize) {
         let bodies = self.cluster.bodies();
@@ -76,6 +89,10 @@ impl ScriptCaches {
     }
 
     pub(super) fn apply(&self, bucket: Option<BucketId>, change: CacheChange<'_>) {
+        if let CacheChange::Flush = change {
+            let mut last_flushes = self.last_flushes.write().unwrap_or_else(PoisonError::into_inner);
+            last_flushes.insert(bucket, self.flushes.fetch_add(1, Ordering::AcqRel) + 1);
+        }
         let Some(bucket) = bucket else {
             return match change {
                 CacheChange::Insert { body, is_pinned } => self.cluster.insert(body, is_pinned, EVALUATED_BYTES_MAX),

@@ -4,28 +4,18 @@
 //! While its code runs, a library can use only `redis.register_function` and the log. Variables that its functions
 //! share are local to one interpreter.
 
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use mlua::chunk::ChunkMode;
-use mlua::{Function as LuaFunction, Result, Table};
-use ringmaster_engine::{ScriptId, text_of};
+use mlua::{Function as LuaFunction, LuaString, Result, Table};
+use ringmaster_engine::{Function, LoadId, text_of};
 
 use super::{Host, Interpreter, Script, ScriptFlags, ScriptName, USER_FUNCTION, describe, header_words};
 
-/// How many loaded libraries an interpreter caches.
-const LIBRARIES_MAX: usize = 1_000;
-
-/// A function that a library registers.
-#[derive(Debug)]
-pub struct Function {
-    pub name: String,
-    pub description: Option<Vec<u8>>,
-    /// The declared flags, as written, such as `no-writes`.
-    pub flags: Vec<String>,
-    pub script: Rc<Script>,
-}
-
-pub(super) type Library = Vec<Function>;
+/// A library's functions, by name.
+pub(super) type Library = BTreeMap<String, Rc<Script>>;
+type Registered = Vec<(Function, Script)>;
 
 /// Parses a library's name from the first line of its code.
 ///
@@ -65,21 +55,50 @@ fn check_name(name: &str, kind: &str) -> std::result::Result<(), String> {
 }
 
 impl Interpreter {
-    /// Returns a library's functions, and runs its code first unless it is cached. The code can use the host only for
-    /// logging and ticks.
+    /// Runs a library's code only to learn which functions it registers. The code can use the host only for logging and
+    /// ticks.
     ///
     /// # Errors
     /// The error reply, if the library fails to load.
-    pub fn library(
+    pub fn inspect_library(&self, code: &[u8], host: &mut dyn Host) -> std::result::Result<Vec<Function>, String> {
+        let loaded = self.load(code, host).map(|(functions, _)| functions);
+        self.lua.expire_registry_values();
+        loaded
+    }
+
+    /// Returns a function of a library, and runs the library's code first if this load of it is new. An exact name
+    /// takes precedence over one in another case.
+    ///
+    /// # Errors
+    /// The error reply, if the library fails to load.
+    pub fn function(
         &self,
-        id: &ScriptId,
-        code: &[u8],
+        (load, code): (LoadId, &[u8]),
+        name: &str,
         host: &mut dyn Host,
-    ) -> std::result::Result<Rc<Vec<Function>>, String> {
-        if let Some(cached) = self.libraries.borrow().get(id) {
-            return Ok(Rc::clone(cached));
+    ) -> std::result::Result<Option<Rc<Script>>, String> {
+        let find = |library: &Library| {
+            let in_any_case = || library.iter().find(|(it, _)| it.eq_ignore_ascii_case(name)).map(|(_, script)| script);
+            library.get(name).or_else(in_any_case).cloned()
+        };
+        if let Some(library) = self.libraries.borrow().get(&load) {
+            return Ok(find(library));
         }
-        self.reclaim_memory();
+        let (_, library) = self.load(code, host)?;
+        Ok(find(self.libraries.borrow_mut().entry(load).or_insert(library)))
+    }
+
+    /// Frees the libraries that were replaced or deleted.
+    pub fn retain_libraries(&self, is_loaded: impl Fn(LoadId) -> bool) {
+        self.libraries.borrow_mut().retain(|load, _| is_loaded(*load));
+        self.lua.expire_registry_values();
+    }
+
+    fn load(&self, code: &[u8], host: &mut dyn Host) -> std::result::Result<(Vec<Function>, Library), String> {
+        // A former version of the library may take the room that this one needs.
+        if self.lua.used_memory() > self.state.memory_bytes_max / 4 {
+            self.collect();
+        }
         let end = code.iter().position(|byte| *byte == b'\n').unwrap_or(0);
         // Text only, because crafted bytecode can break out of the sandbox.
         let chunk = self.lua.load(code.get(end..).unwrap_or_default());
@@ -91,57 +110,52 @@ impl Interpreter {
         self.state.abandoned.set(false);
         self.state.abort_reason.set(None);
         let result = self.state.host.scope(host, || self.register(&code));
-        let functions = result.map_err(|error| format!("ERR Error registering functions: {}", describe(&error)))??;
-        if functions.is_empty() {
+        let registered = result.map_err(|error| format!("ERR Error registering functions: {}", describe(&error)))??;
+        if registered.is_empty() {
             return Err("ERR No functions registered".into());
         }
-        for (at, function) in functions.iter().enumerate() {
+        let mut functions = Vec::new();
+        let mut library = Library::new();
+        for (function, script) in registered {
             check_name(&function.name, "Function")?;
-            if functions.iter().take(at).any(|other| other.name == function.name) {
+            if library.insert(function.name.clone(), Rc::new(script)).is_some() {
                 return Err("ERR Function already exists in the library".into());
             }
+            functions.push(function);
         }
-        let library = Rc::new(functions);
-        let mut libraries = self.libraries.borrow_mut();
-        if libraries.len() >= LIBRARIES_MAX {
-            libraries.clear();
-        }
-        libraries.insert(*id, Rc::clone(&library));
-        Ok(library)
+        Ok((functions, library))
     }
 
     /// Runs a library's code. The inner error is the reply for a failure of that code.
-    fn register(&self, code: &LuaFunction) -> Result<std::result::Result<Library, String>> {
+    fn register(&self, code: &LuaFunction) -> Result<std::result::Result<Registered, String>> {
         let load: LuaFunction = self.lua.registry_value(&self.load_library)?;
-        let (registered, reason): (Option<Vec<Table>>, Option<mlua::LuaString>) = load.call(code)?;
+        let (registered, reason): (Option<Table>, Option<LuaString>) = load.call(code)?;
         let Some(registered) = registered else {
             let reason = reason.map_or_else(String::new, |reason| text_of(&reason.as_bytes()));
             return Ok(Err(format!("ERR Error registering functions: {reason}")));
         };
-        let mut functions = Vec::with_capacity(registered.len());
-        for entry in registered {
-            let name = entry.get::<mlua::LuaString>("name")?.to_string_lossy();
-            let description = entry.get::<Option<mlua::LuaString>>("description")?;
-            let flags: Vec<String> = entry.get("flags")?;
-            let has = |wanted: &str| flags.iter().any(|flag| flag == wanted);
-            let declared = ScriptFlags {
-                has_shebang: true,
-                no_writes: has("no-writes"),
-                allows_oom: has("allow-oom"),
-                one_slot: !has("allow-cross-slot-keys"),
-            };
-            let function: LuaFunction = entry.get("run")?;
-            // A function gets its keys in a parameter with any name, which the analysis cannot follow.
-            let uses_declared_keys_alone = false;
-            let script_name = ScriptName::Function(name.clone());
-            let script = Rc::new(Script { name: script_name, function, declared, uses_declared_keys_alone });
-            functions.push(Function {
-                name,
-                description: description.map(|text| text.as_bytes().to_vec()),
-                flags,
-                script,
-            });
-        }
-        Ok(Ok(functions))
+        registered.sequence_values().map(|entry| read_function(&entry?)).collect::<Result<_>>().map(Ok)
     }
+}
+
+/// Converts what `register_function` has recorded.
+fn read_function(entry: &Table) -> Result<(Function, Script)> {
+    let name = entry.get::<LuaString>("name")?.to_string_lossy();
+    let description = entry.get::<Option<LuaString>>("description")?.map(|text| text.as_bytes().to_vec());
+    let flags: Vec<String> = entry.get("flags")?;
+    let has = |wanted: &str| flags.iter().any(|flag| flag == wanted);
+    let declared = ScriptFlags {
+        has_shebang: true,
+        no_writes: has("no-writes"),
+        allows_oom: has("allow-oom"),
+        one_slot: !has("allow-cross-slot-keys"),
+    };
+    let script = Script {
+        name: ScriptName::Function(name.clone()),
+        function: entry.get("run")?,
+        declared,
+        // A function gets its keys in a parameter with any name, which the analysis cannot follow.
+        uses_declared_keys_alone: false,
+    };
+    Ok((Function { name, description, flags }, script))
 }

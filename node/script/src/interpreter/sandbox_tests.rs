@@ -100,6 +100,6 @@ fn random_numbers_repeat_only_after_randomseed() {
 #[test]
 fn a_function_name_with_a_zero_byte_is_refused() {
     let code = b"#!lua name=l\nredis.register_function('g\\0x', function() return 1 end)";
-    let error = strict().library(&[0; 20], code, &mut Echo).unwrap_err();
+    let error = strict().inspect_library(code, &mut Echo).unwrap_err();
     assert!(error.starts_with("ERR Function names can only contain"), "{error}");
 }

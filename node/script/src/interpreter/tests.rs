@@ -55,11 +55,11 @@ impl Host for TimeoutHost {
     }
 }
 
-fn interpreter() -> Interpreter {
+pub(super) fn interpreter() -> Interpreter {
     Interpreter::new(Limits { memory_bytes_max: 64 << 20, is_strict: false }).unwrap()
 }
 
-fn run_in(interpreter: &Interpreter, body: &str, args: &[&[u8]], protocol: Protocol) -> String {
+pub(super) fn run_in(interpreter: &Interpreter, body: &str, args: &[&[u8]], protocol: Protocol) -> String {
     run_against(&mut Echo, interpreter, body, args, protocol)
 }
 
@@ -130,9 +130,10 @@ fn a_weak_table_that_shrinks_while_it_is_written_gives_a_complete_reply() {
     let mut has_shrunk = false;
     for (tag, lines_per_pair) in [("map", 2), ("set", 1)] {
         for len in (1_000..=8_000).step_by(1_000) {
-            // The long strings leave the garbage collector with work to do when the script returns.
+            // The long strings leave a garbage collector that works in steps with work to do when the script returns.
             let body = format!(
-                "local weak, strong = setmetatable({{}}, {{__mode = 'k'}}), {{}}
+                "collectgarbage('setstepmul', 200)
+                local weak, strong = setmetatable({{}}, {{__mode = 'k'}}), {{}}
                 for n = 1, {len} do strong[n] = {{}} weak[strong[n]] = 1 end
                 local reply, text = {{{tag} = weak}}, string.rep('x', 1e5)
                 strong = nil
@@ -569,11 +570,8 @@ fn load_reads_source_in_pieces() {
 fn call_library(interpreter: &Interpreter, code: &str) -> String {
     let code = format!("#!lua name=lib\n{code}");
     let mut reply = ReplyBuf::new(Protocol::Resp2);
-    match interpreter.library(&script_id(code.as_bytes()), code.as_bytes(), &mut Echo) {
-        Ok(functions) => match functions.iter().find(|function| function.name == "f") {
-            Some(function) => interpreter.run(&function.script, (&[b"key"], &[b"arg"]), &mut Echo, &mut reply),
-            None => reply.error("no f"),
-        },
+    match interpreter.function((LoadId::next(), code.as_bytes()), "f", &mut Echo) {
+        Ok(function) => interpreter.run(&function.unwrap(), (&[b"key"], &[b"arg"]), &mut Echo, &mut reply),
         Err(error) => reply.error(&error),
     }
     String::from_utf8_lossy(reply.as_bytes()).into_owned()
@@ -589,6 +587,14 @@ fn a_library_registers_functions_and_sees_little_else() {
         (
             "redis.register_function{function_name = 'f', callback = function() return math.abs(-1) end, flags = {'no-writes'}}",
             ":1\r\n",
+        ),
+        (
+            "redis.register_function{function_name = 'f', callback = function() return 1 end, flags = {'NO-WRITES'}}",
+            ":1\r\n",
+        ),
+        (
+            "redis.register_function('f', function() return select(2, pcall(function() bit.tobit() end)):sub(1, 16) end)",
+            "$16\r\nuser_function:2:\r\n",
         ),
         ("", "-ERR No functions registered\r\n"),
         ("foo(", "-ERR Error compiling function: user_function:2: unexpected symbol near '<eof>'\r\n"),
@@ -621,7 +627,7 @@ fn a_library_registers_functions_and_sees_little_else() {
     }
     let endless = b"#!lua name=x\nwhile true do end";
     let mut host = TimeoutHost(3, Tick::Abort("FUNCTION LOAD timeout"));
-    let error_reply = interpreter.library(&script_id(endless), endless, &mut host).unwrap_err();
+    let error_reply = interpreter.inspect_library(endless, &mut host).unwrap_err();
     assert!(error_reply.contains("FUNCTION LOAD timeout"), "{error_reply}");
     assert_eq!(run_in(&interpreter, "return 1", &[], Protocol::Resp2), ":1\r\n", "scripts still run");
 }

@@ -14,22 +14,22 @@
 //! ```
 
 mod budget;
+mod runner;
 
 use std::cell::{Cell, RefCell};
-use std::ops::Deref;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use ringmaster_engine::{BucketId, ScriptTxn};
+use ringmaster_engine::ScriptTxn;
 use ringmaster_replica::{Access, Admission, Gate, Mono};
 use ringmaster_runtime::env::boot_now;
-use ringmaster_script::{Fiber, Interpreter, Limits, Progress, ResumeAction, Stack, Tick, suspend};
+use ringmaster_script::{Fiber, Progress, ResumeAction, Stack, Tick, suspend};
 
 use self::budget::Budget;
 pub(crate) use self::budget::TIME_LIMIT_MS_MAX;
+pub(crate) use self::runner::{InterpreterGuard, Owner, Runner};
 use super::registry::Client;
 use super::{Shared, tracking};
 
@@ -246,115 +246,6 @@ impl Drop for TimeSlices<'_> {
         if self.has_yielded {
             self.shared.hub.wake();
         }
-    }
-}
-
-/// One thread's interpreters.
-#[derive(Debug)]
-pub(crate) struct Runner {
-    shared: Arc<Shared>,
-    /// The most recently used interpreter is last.
-    idle: RefCell<Vec<Rc<PooledInterpreter>>>,
-    /// The buckets whose interpreters are in use.
-    busy_buckets: RefCell<Vec<BucketId>>,
-}
-
-#[derive(Debug)]
-struct PooledInterpreter {
-    interpreter: Interpreter,
-    /// The only bucket that may use this interpreter. `None` for scripts outside any bucket.
-    bucket: Option<BucketId>,
-    /// The memory of a bucket's interpreter when it became idle.
-    idle_bytes: Cell<usize>,
-    /// The script cache's `generation` counter when the interpreter was last used.
-    generation: Cell<u64>,
-}
-
-/// Exclusive use of an interpreter. Dropping it returns the interpreter to the pool.
-#[derive(Debug)]
-pub(crate) struct InterpreterGuard<'a> {
-    runner: &'a Runner,
-    pooled: Rc<PooledInterpreter>,
-}
-
-impl Runner {
-    pub(crate) fn new(shared: Arc<Shared>) -> Self {
-        Self { shared, idle: RefCell::default(), busy_buckets: RefCell::default() }
-    }
-
-    /// An idle interpreter, or a new one if all are in use.
-    pub(crate) fn interpreter(&self) -> Result<InterpreterGuard<'_>, String> {
-        self.interpreter_of(None)
-    }
-
-    /// Whether a script of the bucket is in progress on this thread.
-    pub(crate) fn is_running(&self, bucket: BucketId) -> bool {
-        self.busy_buckets.borrow().contains(&bucket)
-    }
-
-    /// An interpreter for a bucket's scripts or, with `None`, for scripts outside any bucket. A bucket's interpreter
-    /// may still hold scripts that were removed from the bucket's script cache.
-    pub(crate) fn interpreter_of(&self, bucket: Option<BucketId>) -> Result<InterpreterGuard<'_>, String> {
-        let index = self.idle.borrow().iter().rposition(|pooled| pooled.bucket == bucket);
-        let idle = index.map(|index| self.idle.borrow_mut().remove(index));
-        let generation = self.shared.engine.script_caches.generation();
-        let pooled = match idle {
-            Some(pooled) => {
-                let missed = pooled.generation.replace(generation);
-                if missed != generation && bucket.is_none() {
-                    match self.shared.engine.script_caches.removed_since(missed) {
-                        Some(gone) => gone.iter().for_each(|id| pooled.interpreter.forget(id)),
-                        None => pooled.interpreter.forget_compiled(),
-                    }
-                }
-                pooled
-            }
-            None => {
-                let scripts = &self.shared.scripts;
-                let is_strict = bucket.is_some();
-                let memory_bytes_max =
-                    if is_strict { scripts.bucket_memory_bytes_max() } else { scripts.memory_bytes_max() };
-                let interpreter = Interpreter::new(Limits { memory_bytes_max, is_strict })?;
-                Rc::new(PooledInterpreter {
-                    interpreter,
-                    bucket,
-                    idle_bytes: Cell::new(0),
-                    generation: Cell::new(generation),
-                })
-            }
-        };
-        self.busy_buckets.borrow_mut().extend(bucket);
-        Ok(InterpreterGuard { runner: self, pooled })
-    }
-}
-
-impl Deref for InterpreterGuard<'_> {
-    type Target = Interpreter;
-    fn deref(&self) -> &Interpreter {
-        &self.pooled.interpreter
-    }
-}
-
-impl Drop for InterpreterGuard<'_> {
-    fn drop(&mut self) {
-        self.pooled.interpreter.shrink();
-        let mut idle = self.runner.idle.borrow_mut();
-        if let Some(bucket) = self.pooled.bucket {
-            let mut busy_buckets = self.runner.busy_buckets.borrow_mut();
-            if let Some(index) = busy_buckets.iter().position(|other| *other == bucket) {
-                busy_buckets.swap_remove(index);
-            }
-            self.pooled.idle_bytes.set(self.pooled.interpreter.memory_bytes());
-            // All other idle bucket interpreters together may keep as much memory as one may use.
-            let bytes_max = self.runner.shared.scripts.bucket_memory_bytes_max();
-            let mut bytes: usize = idle.iter().map(|pooled| pooled.idle_bytes.get()).sum();
-            idle.retain(|pooled| {
-                let stays = bytes <= bytes_max || pooled.bucket.is_none();
-                bytes = bytes.saturating_sub(pooled.idle_bytes.get());
-                stays
-            });
-        }
-        idle.push(Rc::clone(&self.pooled));
     }
 }
 

@@ -9,16 +9,15 @@ use ringmaster_engine::{
 use ringmaster_script::{Interpreter, LoadHost, Script, run_library};
 
 use super::{Call, RequestOutcome, script};
+use crate::state::scripts::Owner;
 use crate::state::thread::Thread;
 
 /// Looks up a library function by name, and loads it in this interpreter.
 pub(super) fn find(thread: &Thread, interpreter: &Interpreter, name: &[u8]) -> Result<Rc<Script>, String> {
     const NOT_FOUND: &str = "ERR Function not found";
+    let name = str::from_utf8(name).map_err(|_| NOT_FOUND)?;
     let library = thread.shared.engine.libraries.defining(name).ok_or(NOT_FOUND)?;
-    let functions = interpreter.library(&library.id(), &library.code, &mut LoadHost::default())?;
-    let exact = functions.iter().find(|function| function.name.as_bytes() == name);
-    let found = exact.or_else(|| functions.iter().find(|function| function.name.as_bytes().eq_ignore_ascii_case(name)));
-    Ok(Rc::clone(&found.ok_or(NOT_FOUND)?.script))
+    Ok(interpreter.function((library.load, &library.code), name, &mut LoadHost::default())?.ok_or(NOT_FOUND)?)
 }
 
 /// `FUNCTION LOAD|DELETE|FLUSH|LIST|DUMP|RESTORE|STATS|KILL`.
@@ -125,7 +124,7 @@ fn load(thread: &Thread, options: &[&[u8]], code: &[u8]) -> Result<(LibraryChang
 }
 
 fn compile_on_thread(thread: &Thread, code: &[u8]) -> Result<Library, String> {
-    let interpreter = thread.scripts.interpreter()?;
+    let interpreter = thread.scripts.interpreter(Owner::Functions)?;
     run_library(&interpreter, code)
 }
 

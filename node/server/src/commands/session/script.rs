@@ -32,7 +32,7 @@ use crate::routing;
 use crate::state::acl::{AccessRequest, User};
 use crate::state::flush::{Flush, is_flush};
 use crate::state::pubsub::View;
-use crate::state::scripts::{BUSY, InterpreterGuard, Supervisor, TimeSlices};
+use crate::state::scripts::{BUSY, InterpreterGuard, Owner, Supervisor, TimeSlices};
 use crate::state::thread::Thread;
 
 pub(super) const NO_SCRIPT: &str = "NOSCRIPT No matching script.";
@@ -80,7 +80,7 @@ impl<'a> ScriptRequest<'a> {
             return Err(NO_SCRIPT.into());
         }
         let function = if is_function {
-            let interpreter = thread.scripts.interpreter()?;
+            let interpreter = thread.scripts.interpreter(Owner::Functions)?;
             let function = super::function::find(thread, &interpreter, script)?;
             Some((interpreter, function))
         } else {
@@ -96,7 +96,7 @@ impl<'a> ScriptRequest<'a> {
         let (interpreter, script, new_body) = match function {
             Some((interpreter, script)) => (interpreter, script, None),
             None => {
-                let interpreter = thread.scripts.interpreter_of(bucket)?;
+                let interpreter = thread.scripts.interpreter(Owner::Scripts(bucket))?;
                 let engine = &thread.shared.engine;
                 slices.limit(session.db.bucket());
                 let id = if by_id { parse_id(script).ok_or(NO_SCRIPT)? } else { script_id(script) };

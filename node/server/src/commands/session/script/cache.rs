@@ -10,7 +10,7 @@ use super::NO_SCRIPT;
 use crate::commands::gated::{self, GatedOutcome};
 use crate::commands::session::{Call, RequestOutcome, Session, client};
 use crate::commands::temp_forwarding::keyless_forward_slot;
-use crate::state::scripts::{KillError, TimeSlices};
+use crate::state::scripts::{KillError, Owner, TimeSlices};
 use crate::state::thread::Thread;
 
 const BUCKET_BODY_BYTES_MAX: usize = 1 << 20;
@@ -84,7 +84,7 @@ pub(super) fn answer_or_change<'a>(
                 return None;
             }
             slices.limit(session.db.bucket());
-            let interpreter = thread.scripts.interpreter_of(bucket);
+            let interpreter = thread.scripts.interpreter(Owner::Scripts(bucket));
             let compiled = interpreter.and_then(|interpreter| compile(&interpreter, bucket, (&id, body), slices));
             if let Err(error) = compiled {
                 reply.error(&error);
