@@ -56,10 +56,10 @@ mod victims;
 mod work;
 
 use std::fmt;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use ringmaster_ring::{Database, Feature, FeatureLevel, Seq, Slot};
+use ringmaster_ring::{DATABASES, Database, Feature, FeatureLevel, Seq, Slot};
 
 use crate::commands::CommandError;
 use crate::invariant::OrBug;
@@ -223,6 +223,8 @@ pub struct Engine {
     pub hit_curves: HitCurves,
     pub script_caches: ScriptCaches,
     pub libraries: Libraries,
+    /// How many databases clients may select. Only a standalone server can have fewer than [`DATABASES`].
+    pub database_count: AtomicU8,
     pub receipts: Receipts,
     pub compression: Compression,
     /// Keys with blocked requests that could not be served yet and must be retried.
@@ -278,6 +280,7 @@ impl Engine {
             hit_curves: HitCurves::default(),
             script_caches: ScriptCaches::default(),
             libraries: Libraries::default(),
+            database_count: AtomicU8::new(DATABASES),
             receipts: Receipts::default(),
             compression: Compression::default(),
             waiter_retries: blocking::Retries::default(),
@@ -601,8 +604,8 @@ impl Engine {
                     reply.error(&error.to_string());
                 }
             }
-            if let Some(on_reply) = on_reply {
-                on_reply(number, reply.as_bytes().get(start..).or_bug());
+            if on_reply.as_mut().is_some_and(|on_reply| on_reply(number, reply.as_bytes().get(start..).or_bug())) {
+                txn.unreported.mute();
             }
         }
         txn.restore_stubs(stubs);

@@ -119,6 +119,12 @@ impl<'a> Line<'a> {
             b"version" => plain(Ok(Request::Version)),
             b"quit" => plain(Ok(Request::Quit)),
             _ => with_noreply(name, words.clone()).unwrap_or_else(|| {
+                if matches!(name, b"set" | b"add" | b"replace" | b"append" | b"prepend" | b"cas")
+                    && let data_bytes @ Some(_) = words.clone().nth(3).and_then(data_length)
+                {
+                    // The value of a request with too few or too many words must not be executed as commands.
+                    return Self { request: Err(BAD_FORMAT), data_bytes, noreply: false };
+                }
                 // The body of an HTTP request must not be executed as commands.
                 let is_http = words.last().is_some_and(|word| word.starts_with(b"HTTP/"));
                 plain(if is_http { Ok(Request::Quit) } else { Err(UNKNOWN) })
@@ -234,8 +240,15 @@ mod tests {
     #[test]
     fn the_data_block_of_a_refused_request_is_known() {
         let long = "k".repeat(KEY_BYTES_MAX + 1);
-        for line in ["set k x 0 7", "cas k 0 0 7 x", "ms k 7 !", &format!("add {long} 0 0 7"), &format!("ms {long} 7")]
-        {
+        for line in [
+            "set k x 0 7",
+            "cas k 0 0 7 x",
+            "cas k 0 0 7",
+            "set k 0 0 7 a b c d",
+            "ms k 7 !",
+            &format!("add {long} 0 0 7"),
+            &format!("ms {long} 7"),
+        ] {
             let Line { request, data_bytes, .. } = Line::parse(line.as_bytes());
             assert!(request.is_err() && data_bytes == Some(7), "{line}");
         }

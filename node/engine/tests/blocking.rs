@@ -210,6 +210,19 @@ fn one_consumer_of_a_group_gets_a_new_entry_and_the_delivery_is_replicated() {
 }
 
 #[test]
+fn a_consumer_learns_that_its_stream_has_expired() {
+    let engine = engine();
+    run(&engine, "XGROUP CREATE s g $ MKSTREAM");
+    run(&engine, "PEXPIRE s 5");
+    let consumer = wait(&engine, "XREADGROUP GROUP g c BLOCK 0 STREAMS s >");
+    let later = ringmaster_engine::UnixMs(NOW.0 + 10);
+    assert_eq!(engine.expire_cycle(later, 1_000, &|_| true), 1);
+    assert!(engine.has_maintenance_by(later));
+    engine.retry_waiters(later, &|_| true);
+    assert!(consumer.reply().unwrap().starts_with("(error) NOGROUP"));
+}
+
+#[test]
 fn a_noack_consumer_is_seen_but_not_active() {
     let engine = engine();
     run(&engine, "XADD s 1-1 f v");

@@ -145,3 +145,14 @@ fn a_scan_returns_the_elements_that_stay_when_a_table_is_replaced_by_a_small_col
         assert_eq!(BTreeSet::from_iter(rest), (0..100).map(|number| number.to_string()).collect());
     }
 }
+
+#[test]
+fn a_negative_count_is_met_exactly_or_refused() {
+    let engine = engine();
+    for (write, command) in [("SADD k a", "SRANDMEMBER"), ("HSET k a 1", "HRANDFIELD"), ("ZADD k 1 a", "ZRANDMEMBER")] {
+        run(&engine, "DEL k");
+        run(&engine, write);
+        assert_eq!(run(&engine, &format!("{command} k -3")), r#"["a" "a" "a"]"#);
+        assert!(run(&engine, &format!("{command} k -1048577")).contains("at most 1048576 elements"), "{command}");
+    }
+}

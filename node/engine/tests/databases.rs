@@ -249,3 +249,21 @@ fn a_full_member_accepts_writes_right_after_a_flush_beside_another_database() {
     assert!(run(&engine, "SET b v").starts_with("(error) OOM"));
     assert_eq!(["FLUSHDB", "SET b v"].map(|line| run(&engine, line)), ["OK", "OK"]);
 }
+
+#[test]
+fn a_scan_of_a_small_database_takes_few_calls_beside_a_large_one() {
+    let engine = engine();
+    (0..20_000).for_each(|number| drop(run_in(&engine, 0, &format!("SET page:{number} 1"), NOW)));
+    for (keys, calls_max) in [(0, 1), (2, 1), (300, 60)] {
+        (0..keys).for_each(|number| drop(run_in(&engine, 1, &format!("SET own:{number} 1"), NOW)));
+        let mut cursor = "0".to_owned();
+        let mut found = 0;
+        let is_finished = (0..calls_max).any(|_| {
+            let reply = run_in(&engine, 1, &format!("SCAN {cursor}"), NOW);
+            cursor = reply.split('"').nth(1).unwrap().to_owned();
+            found += reply.matches("own:").count();
+            cursor == "0"
+        });
+        assert_eq!((is_finished, found), (true, keys));
+    }
+}

@@ -234,3 +234,15 @@ fn server_commands_complete_in_a_transaction_that_holds_all_lanes() {
         assert!(reply.starts_with("[OK ") && reply.ends_with(" OK]"), "{line}: {reply}");
     }
 }
+
+#[test]
+fn notifications_that_a_transaction_turns_on_begin_at_that_command() {
+    let node = Node::primary();
+    let [mut listener, mut client] = [(); 2].map(|()| node.connect());
+    assert_eq!(listener.ask("SUBSCRIBE __keyevent@0__:set"), "[subscribe __keyevent@0__:set 1]");
+    for request in ["MULTI", "SET {b}before 1", "CONFIG SET notify-keyspace-events E$", "SET {b}after 1"] {
+        client.ask(request);
+    }
+    assert_eq!(client.ask("EXEC"), "[OK OK OK]");
+    assert_eq!(listener.reply(), "[message __keyevent@0__:set {b}after]");
+}

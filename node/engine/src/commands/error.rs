@@ -54,6 +54,8 @@ pub(crate) enum CommandError {
     TimeoutOutOfRange,
     #[error("ERR value is out of range, must be positive")]
     NotPositive,
+    #[error("ERR value is out of range, a negative count may ask for at most {} elements", super::sets::DRAWS_MAX)]
+    TooManyDraws,
     #[error("ERR offset is out of range")]
     OffsetOutOfRange,
     #[error("{STRING_TOO_LONG}")]

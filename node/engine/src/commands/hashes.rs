@@ -221,8 +221,7 @@ pub(crate) fn hrandfield(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf
     };
     let requested = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
     let chosen: Vec<_> = if count < 0 {
-        // The client chooses the count, so cap it to bound the size of the reply.
-        (0..requested.min(RANDOM_COUNT_MAX)).filter_map(|_| hash.sample(&mut rng)).collect()
+        super::sets::draw(requested, || hash.sample(&mut rng))?
     } else {
         super::sets::choose(hash.iter(), |rng| hash.sample(rng), (hash.len(), requested), &mut rng)
     };
@@ -239,9 +238,6 @@ pub(crate) fn hrandfield(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf
     }
     Ok(())
 }
-
-/// The maximum number of random elements returned for a negative count, which allows duplicates.
-pub(super) const RANDOM_COUNT_MAX: usize = 1 << 20;
 
 impl Txn<'_> {
     /// The key's hash value, without its expired fields.

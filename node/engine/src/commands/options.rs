@@ -1,7 +1,5 @@
 //! Helpers for parsing arguments: numbers, option keywords and ranks.
 
-use ringmaster_ring::DATABASES;
-
 use super::CommandError;
 use crate::resp::{ReplyBuf, parse_double, parse_int};
 
@@ -20,12 +18,12 @@ pub(super) fn float(arg: &[u8]) -> Result<f64, CommandError> {
 ///
 /// # Errors
 /// Returns the error reply if the argument is not a valid database number.
-pub fn parse_database(arg: &[u8]) -> Result<u8, &'static str> {
+pub fn parse_database(arg: &[u8], count: u8) -> Result<u8, &'static str> {
     let number = parse_int(arg).ok_or("ERR value is not an integer or out of range")?;
     if i32::try_from(number).is_err() {
         return Err("ERR value is out of range, value must between -2147483648 and 2147483647");
     }
-    u8::try_from(number).ok().filter(|db| *db < DATABASES).ok_or("ERR DB index is out of range")
+    u8::try_from(number).ok().filter(|db| *db < count).ok_or("ERR DB index is out of range")
 }
 
 /// Whether `arg` equals the keyword `word`, ignoring case.

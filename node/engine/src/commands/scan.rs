@@ -11,9 +11,12 @@ use super::{CommandError, CommandResult, glob};
 use crate::engine::{Ctx, Engine, ExecOutcome, Txn};
 use crate::keyspace::{Item, Kind, SCAN_SHIFT, lane_of};
 use crate::resp::{ReplyBuf, text_of, write_double};
+use crate::slots::LaneSlots;
 
 const PREFIX_BITS: u32 = u64::BITS - SCAN_SHIFT;
 const COUNT_DEFAULT: usize = 10;
+/// Databases share their tables. A key of the scanned one counts as much as this many keys of the others.
+const OWN_KEY_WEIGHT: usize = 128;
 
 pub(crate) fn scan(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     scan_before(txn, args, SLOT_COUNT, reply)
@@ -74,7 +77,7 @@ pub(super) fn find_keys(
         end = end.min(only.number() + 1);
     }
     let mut found = Vec::new();
-    let mut remaining = options.count;
+    let mut remaining = options.count.saturating_mul(OWN_KEY_WEIGHT);
     let mut candidates = txn.candidate_slots()?;
     let mut next = first.number();
     while next < end {
@@ -92,16 +95,26 @@ pub(super) fn find_keys(
                 candidates.record_lane(number, lane, db, own);
                 return None;
             };
-            entries.scan(seed, from, remaining, |entry| {
-                remaining = remaining.saturating_sub(1);
-                let is_match = entry.db() == db
-                    && lane.is_live(entry, now)
-                    && options.kind.is_none_or(|kind| entry.value().kind() == kind)
-                    && options.matches(entry.key());
-                if is_match {
-                    found.push(entry.key().into());
-                }
-            })
+            let begins_with_other = entries.iter().next().is_some_and(|entry| entry.db() != db);
+            if begins_with_other && lane.counts_of_db(db, own).keys == 0 {
+                candidates.record_lane(number, lane, db, LaneSlots::NONE);
+                return None;
+            }
+            let mut next = Some(from);
+            while let Some(from) = next.filter(|_| remaining > 0) {
+                next = entries.scan(seed, from, remaining.div_ceil(OWN_KEY_WEIGHT), |entry| {
+                    let is_own = entry.db() == db;
+                    remaining = remaining.saturating_sub(if is_own { OWN_KEY_WEIGHT } else { 1 });
+                    let is_match = is_own
+                        && lane.is_live(entry, now)
+                        && options.kind.is_none_or(|kind| entry.value().kind() == kind)
+                        && options.matches(entry.key());
+                    if is_match {
+                        found.push(entry.key().into());
+                    }
+                });
+            }
+            next
         })?;
         if let Some(hash) = stopped {
             return Ok((found, Some((slot.number(), hash))));

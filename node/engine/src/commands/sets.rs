@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use super::hashes::RANDOM_COUNT_MAX;
 use super::options::{is, non_negative, signed_count};
 use super::{CommandError, CommandResult};
 use crate::engine::{CopyBudget, Txn};
@@ -149,12 +148,22 @@ pub(crate) fn srandmember(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBu
     let requested = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
     let chosen: Vec<_> = match set {
         None => Vec::new(),
-        Some(set) if count < 0 => (0..requested.min(RANDOM_COUNT_MAX)).filter_map(|_| set.sample(&mut rng)).collect(),
+        Some(set) if count < 0 => draw(requested, || set.sample(&mut rng))?,
         Some(set) => choose_members(set, requested, &mut rng),
     };
     reply.array(chosen.len());
     chosen.iter().for_each(|member| reply.bulk(&member.text()));
     Ok(())
+}
+
+pub(super) const DRAWS_MAX: usize = 1 << 20;
+
+/// Draws `requested` elements, which may repeat. The data does not limit that count, so this function does.
+pub(super) fn draw<T>(requested: usize, sample: impl FnMut() -> Option<T>) -> Result<Vec<T>, CommandError> {
+    if requested > DRAWS_MAX {
+        return Err(CommandError::TooManyDraws);
+    }
+    Ok(std::iter::from_fn(sample).take(requested).collect())
 }
 
 /// Chooses `requested` of `len` elements at random, so that every subset is equally likely. `all` yields every element

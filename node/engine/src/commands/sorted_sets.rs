@@ -298,8 +298,7 @@ pub(crate) fn zrandmember(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBu
     };
     let amount = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
     let chosen: Vec<_> = if count < 0 {
-        let amount = amount.min(super::hashes::RANDOM_COUNT_MAX);
-        (0..amount).filter_map(|_| set.sample(&mut rng)).collect()
+        super::sets::draw(amount, || set.sample(&mut rng))?
     } else {
         super::sets::choose(set.iter(), |rng| set.sample(rng), (set.len(), amount), &mut rng)
     };

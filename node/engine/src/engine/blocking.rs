@@ -39,7 +39,7 @@ impl Retries {
         self.lock().is_empty()
     }
 
-    fn schedule(&self, key: DbKey) {
+    pub(super) fn schedule(&self, key: DbKey) {
         self.lock().insert(key, UnixMs(0));
     }
 

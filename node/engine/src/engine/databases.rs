@@ -1,5 +1,7 @@
 //! SELECT and SWAPDB.
 
+use std::sync::atomic::Ordering;
+
 use ringmaster_ring::Database;
 
 use super::{Cause, Engine, KeyChange, Txn};
@@ -13,7 +15,8 @@ impl Engine {
     /// # Errors
     /// The error reply for the client.
     pub fn select(&self, current: Database, number: &[u8]) -> Result<Database, &'static str> {
-        Ok(current.with_number(parse_database(number)?))
+        let count = self.database_count.load(Ordering::Relaxed);
+        Ok(current.with_number(parse_database(number, count)?))
     }
 }
 

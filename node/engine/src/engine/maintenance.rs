@@ -148,11 +148,20 @@ impl Engine {
         for key @ Key { db, bytes, .. } in keys {
             counter.fetch_add(1, Ordering::Relaxed);
             if self.notifier.is_on() {
-                unreported.push(&KeyChange { db, key: Some(bytes), cause, event: KeyEvent::Del, is_deleted: true });
+                unreported.push(&KeyChange {
+                    db,
+                    key: Some(bytes),
+                    cause,
+                    event: KeyEvent::Del,
+                    is_deleted: true,
+                    is_muted: false,
+                });
             }
             if lane.apply(&key, &Change::Del, now).is_ok() {
                 record.push(&Effect::Keyed { db, key: bytes, change: Change::Del });
             }
+            // No execution may follow in this lane, and a consumer group's readers must learn that it is gone.
+            lane.waiting.awaited(&key).into_iter().for_each(|name| self.waiter_retries.schedule(name));
         }
         if !record.is_empty() {
             lane.last_seq = record.finish(|framed| self.log.append(permit, framed));
@@ -193,7 +202,8 @@ impl Engine {
             if self.notifier.is_on() && !fields.is_empty() {
                 let event = KeyEvent::Remove { at_start: false };
                 let is_deleted = lane.entry(&key).is_none();
-                let change = KeyChange { db: *db, key: Some(name), cause: Cause::Expired, event, is_deleted };
+                let change =
+                    KeyChange { db: *db, key: Some(name), cause: Cause::Expired, event, is_deleted, is_muted: false };
                 self.notifier.notify_one(change, lane.last_seq);
             }
             lane.reschedule_expiry(&key);

@@ -28,12 +28,21 @@ pub struct KeyChange<'a> {
     pub event: KeyEvent,
     /// The key no longer exists.
     pub is_deleted: bool,
+    /// Keyspace notifications were turned on later in the same transaction.
+    pub is_muted: bool,
 }
 
 impl KeyChange<'_> {
     /// The removal of all keys of one database, or of all databases.
     pub(crate) fn all_keys(db: Option<Database>, cause: Cause) -> Self {
-        Self { db: db.unwrap_or(Database::ALL), key: None, cause, event: KeyEvent::Other, is_deleted: true }
+        Self {
+            db: db.unwrap_or(Database::ALL),
+            key: None,
+            cause,
+            event: KeyEvent::Other,
+            is_deleted: true,
+            is_muted: false,
+        }
     }
 }
 
@@ -95,7 +104,7 @@ impl Unreported {
         if is_standalone || self.bytes() < MISS_BYTES_MAX {
             let cause = Cause::Command(command);
             let event = KeyEvent::Miss;
-            self.push(&KeyChange { db: key.db, key: Some(key.bytes), cause, event, is_deleted: true });
+            self.push(&KeyChange { db: key.db, key: Some(key.bytes), cause, event, is_deleted: true, is_muted: false });
         }
     }
 
@@ -105,6 +114,11 @@ impl Unreported {
 
     pub(super) fn bytes(&self) -> usize {
         self.0.get().map_or(0, |list| list.borrow().bytes())
+    }
+
+    pub(super) fn mute(&mut self) {
+        let changes = self.0.get_mut().into_iter().flat_map(|list| &mut list.get_mut().changes);
+        changes.for_each(|(change, _)| change.is_muted = true);
     }
 
     pub(super) fn truncate(&mut self, len: usize) {

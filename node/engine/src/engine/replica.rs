@@ -246,8 +246,10 @@ impl Engine {
                         let db = key.db;
                         let key = Some(key.bytes);
                         let event = KeyEvent::of(&change);
-                        self.notifier
-                            .notify_one(KeyChange { db, key, cause: Cause::Primary, event, is_deleted }, after);
+                        self.notifier.notify_one(
+                            KeyChange { db, key, cause: Cause::Primary, event, is_deleted, is_muted: false },
+                            after,
+                        );
                     }
                 }
             }

@@ -48,8 +48,8 @@ pub type QueuedScriptFn<'a> = &'a mut dyn FnMut(QueuedScript<'_, '_>, &TxnComman
 /// call the function that it is passed.
 pub type SuspendFn<'a> = &'a mut dyn FnMut(&mut dyn FnMut());
 
-/// Receives the index of a command in its transaction, and its reply.
-pub type OnReplyFn<'a> = &'a mut dyn FnMut(usize, &[u8]);
+/// Receives the index of a command in its transaction, and its reply. Returns whether to mute the changes so far.
+pub type OnReplyFn<'a> = &'a mut dyn FnMut(usize, &[u8]) -> bool;
 
 /// The callbacks that the engine needs to execute a transaction.
 pub struct TransactionHooks<'a> {

@@ -133,8 +133,10 @@ impl Engine {
             for (Key { db, bytes, .. }, change) in deleted.into_iter().chain([(to, REPLACED)]) {
                 let event = KeyEvent::of(&change);
                 let is_deleted = change == Change::Del;
-                self.notifier
-                    .notify_one(KeyChange { db, key: Some(bytes), cause: Cause::Primary, event, is_deleted }, after);
+                self.notifier.notify_one(
+                    KeyChange { db, key: Some(bytes), cause: Cause::Primary, event, is_deleted, is_muted: false },
+                    after,
+                );
             }
         }
         Ok(())

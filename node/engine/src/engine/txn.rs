@@ -258,7 +258,14 @@ impl<'e> Txn<'e> {
                 let db = key.db;
                 let cause = Cause::Expired;
                 let event = KeyEvent::Del;
-                self.unreported.push(&KeyChange { db, key: Some(key.bytes), cause, event, is_deleted: true });
+                self.unreported.push(&KeyChange {
+                    db,
+                    key: Some(key.bytes),
+                    cause,
+                    event,
+                    is_deleted: true,
+                    is_muted: false,
+                });
             }
             if !change.is_put() {
                 self.write(key, &Change::Del);
@@ -598,7 +605,14 @@ impl<'e> Txn<'e> {
         };
         self.last_event = Some((key.bytes.into(), event));
         let cause = Cause::Command(self.command);
-        self.unreported.push(&KeyChange { db: key.db, key: Some(key.bytes), cause, event, is_deleted });
+        self.unreported.push(&KeyChange {
+            db: key.db,
+            key: Some(key.bytes),
+            cause,
+            event,
+            is_deleted,
+            is_muted: false,
+        });
     }
 
     #[inline]

@@ -54,6 +54,11 @@ impl BlockedQueues {
         self.queues.values().map(|queue| queue.waiters.len()).sum()
     }
 
+    /// The key's name, if it has a queue.
+    pub(crate) fn awaited(&self, key: &Key<'_>) -> Option<DbKey> {
+        (!self.is_empty()).then(|| (key.db, key.bytes.into())).filter(|name| self.queues.contains_key(name))
+    }
+
     /// For each key with a queue, whether a consumer group's reader waits for it.
     pub(crate) fn has_group_readers(&self) -> impl Iterator<Item = bool> {
         self.queues.values().map(|queue| !queue.group_readers.is_empty())

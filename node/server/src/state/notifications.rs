@@ -85,7 +85,8 @@ impl Notifications {
     /// Whether a change causes a notification.
     pub(crate) fn reports(&self, changed: &KeyChange<'_>) -> bool {
         let classes = self.classes(changed.db.bucket());
-        changed.key.is_some() && classes.has_channel() && events(changed).iter().any(|(class, _)| classes.has(*class))
+        let is_reportable = changed.key.is_some() && !changed.is_muted;
+        is_reportable && classes.has_channel() && events(changed).iter().any(|(class, _)| classes.has(*class))
     }
 
     /// Calls `publish` with the channel and payload of each notification of a change.

@@ -4,6 +4,7 @@
 //! before EXEC, the transaction is redirected as a whole. A read-only transaction can be rerun from its queue, like any
 //! read.
 
+mod early_settings;
 pub(super) mod forwarded;
 mod proxied;
 
@@ -21,6 +22,7 @@ use ringmaster_replica::{Access, Admission};
 use ringmaster_ring::{Database, ShardEpoch, Slot};
 use ringmaster_runtime::env::boot_now;
 
+use self::early_settings::EarlySettings;
 use super::{Call, RequestOutcome, RerunKind, Session};
 use crate::commands::counting::count_queued;
 use crate::commands::diversion::Diversion;
@@ -507,11 +509,13 @@ pub(crate) fn execute(
     let rights = session.rights(&thread.shared.acl);
     // A watched key that has changed stays changed, so no command of this transaction will be executed.
     let has_watch_failed = transaction.watches.iter().any(|watch| watch.has_changed(moment.wall));
+    let mut settings = EarlySettings::new(thread);
     let precomputed = if has_watch_failed {
         Vec::new()
     } else {
-        precompute_replies(thread, session, &queued, denials, moment, reply)
+        precompute_replies(thread, session, &queued, (denials, &mut settings), moment, reply)
     };
+    settings.hold_back();
     let mut precomputed = precomputed.into_iter();
     session.pending_messages.clear();
     let engine = &thread.shared.engine;
@@ -568,6 +572,7 @@ pub(crate) fn execute(
                     }
                 }
                 times.extend(took.filter(|took| logs.wants(*took)).map(|took| (index, took)));
+                settings.turns_events_on(index)
             };
             let mut parts = TransactionHooks {
                 session: &mut session_fn,
@@ -580,6 +585,7 @@ pub(crate) fn execute(
             executed.into()
         },
     );
+    settings.release();
     for (index, took) in times {
         if let Some(TxnCommand { spec, args }) = queued.get(index) {
             log_duration(thread, &session.client, (spec, args), took, moment);
@@ -658,7 +664,7 @@ fn precompute_replies(
     thread: &Thread,
     session: &mut Session,
     queued: &[TxnCommand<'_>],
-    mut denials: BTreeMap<usize, String>,
+    (mut denials, settings): (BTreeMap<usize, String>, &mut EarlySettings<'_>),
     moment: Moment,
     reply: &ReplyBuf,
 ) -> Vec<Option<Vec<u8>>> {
@@ -680,7 +686,7 @@ fn precompute_replies(
             precomputed.push(None);
         } else {
             session.request.in_transaction = true;
-            run_session_command(thread, session, queued, moment, &mut answer);
+            settings.watch((at, command), || run_session_command(thread, session, queued, moment, &mut answer));
             session.request.in_transaction = false;
             room = room.saturating_sub(answer.len());
             precomputed.push(Some(answer.take()));
