@@ -27,8 +27,8 @@ const BYTES_MAX: usize = 2 << 20;
 pub struct Users {
     /// Raised by every change.
     pub version: Version,
-    /// By name. If `default` is absent, each member uses its own default user.
-    pub users: BTreeMap<String, RingUser>,
+    /// By name. If `default` is absent, each member uses its own default user. Versions share their unchanged users.
+    pub users: BTreeMap<String, Arc<RingUser>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -118,10 +118,10 @@ impl Users {
                 if let Some(name) = requested.keys().chain(&deleted).find(|name| self.is_of_resource(name)) {
                     return Err(Rejection::SetByResource { name: format!("the user {name}") });
                 }
-                users.retain(|name, _| !deleted.contains(name));
+                deleted.iter().for_each(|name| drop(users.remove(name)));
             }
         }
-        users.extend(requested.into_iter().map(|(name, rules)| (name, RingUser { rules, author })));
+        users.extend(requested.into_iter().map(|(name, rules)| (name, Arc::new(RingUser { rules, author }))));
         check_size(&users, author)?;
         Ok(Self { version: self.version.next(), users })
     }
@@ -129,12 +129,12 @@ impl Users {
 
 /// Checks the limits for one author's users only, so that users created by clients cannot crowd out the
 /// `CacheCluster`'s.
-fn check_size(users: &BTreeMap<String, RingUser>, author: Author) -> Result<(), Rejection> {
+fn check_size(users: &BTreeMap<String, Arc<RingUser>>, author: Author) -> Result<(), Rejection> {
     let mut count = 0_usize;
     let mut bytes = 0_usize;
-    for (name, RingUser { rules, .. }) in users.iter().filter(|(_, user)| user.author == author) {
+    for (name, user) in users.iter().filter(|(_, user)| user.author == author) {
         let of_name = json_bytes(name);
-        let of_rules = json_bytes(&rules.0);
+        let of_rules = json_bytes(&user.rules.0);
         if of_name > NAME_BYTES_MAX || of_rules > RULES_BYTES_MAX {
             let start: String = name.chars().take(64).collect();
             let of_rules_max = RULES_BYTES_MAX >> 10;
@@ -154,7 +154,10 @@ fn check_size(users: &BTreeMap<String, RingUser>, author: Author) -> Result<(), 
 
 /// The length of `text` in JSON, which is how the operator reads the ring. A control character takes six bytes there.
 fn json_bytes(text: &str) -> usize {
-    let escaped = text.bytes().filter(|byte| byte.is_ascii_control() || matches!(byte, b'"' | b'\\')).count();
+    let is_escaped = |byte: u8| byte.is_ascii_control() | (byte == b'"') | (byte == b'\\');
+    // Few texts have such a byte, and this check takes many bytes at a time.
+    let has_any = text.bytes().fold(false, |has_any, byte| has_any | is_escaped(byte));
+    let escaped = if has_any { text.bytes().filter(|byte| is_escaped(*byte)).count() } else { 0 };
     text.len().saturating_add(escaped.saturating_mul(5))
 }
 

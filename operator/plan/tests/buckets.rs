@@ -276,13 +276,13 @@ fn the_spec_cannot_open_a_default_user_that_a_client_disabled_while_buckets_exis
     let closed = RingUser { rules: UserRules("off".to_owned()), author: Author::Client };
     std::sync::Arc::make_mut(&mut world.ring.as_mut().unwrap().users)
         .users
-        .insert("default".to_owned(), closed.clone());
+        .insert("default".to_owned(), closed.clone().into());
     let mut fixture = Fixture { observed: world.observed(), services: Vec::new(), now: world.now };
     assert_eq!(fixture.reconcile(&[desired_bucket("shop", "")]), ["True Served"]);
     world.ring = fixture.observed.ring;
     world.cluster.spec.auth = serde_yaml::from_str("{users: [{name: default, rules: 'nopass ~* +@all'}]}").unwrap();
     assert_eq!(world.settle(10).status.state, "BucketsNeedPassword");
-    assert_eq!(world.ring.unwrap().users.users["default"], closed);
+    assert_eq!(world.ring.unwrap().users.users["default"], closed.into());
 }
 
 #[test]

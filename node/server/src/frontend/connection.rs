@@ -673,6 +673,8 @@ impl Connection {
         }
         if replies > output.hard_bytes() || lags && self.lags_for_more_than(output.soft_s) {
             self.thread.counters.slow_readers().add(1);
+            let Client { id, addr, .. } = self.client();
+            tracing::warn!(id, %addr, "closed: the client's unsent replies exceed client-output-buffer-limit");
             return ControlFlow::Break(());
         }
         ControlFlow::Continue(())

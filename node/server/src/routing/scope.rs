@@ -13,9 +13,9 @@ pub(crate) fn forwards_to_primary(thread: &Thread) -> bool {
 /// Whether a command is dispatched locally: it depends only on the connection, or its handler does its own routing.
 pub(super) fn is_dispatched_locally(command: SessionCommand, args: &[&[u8]]) -> bool {
     use SessionCommand::{
-        Acl, Asking, Auth, Bgsave, Client, Cluster, Command, Debug, Discard, Eval, EvalRo, Evalsha, EvalshaRo, Exec,
-        Fcall, FcallRo, Flushtag, Hello, Ping, Quit, Readonly, Readwrite, Replicaof, Reset, Save, Select, Shutdown,
-        Slaveof, Unwatch, Wait, Watch,
+        Acl, Asking, Auth, Client, Cluster, Command, Debug, Discard, Eval, EvalRo, Evalsha, EvalshaRo, Exec, Fcall,
+        FcallRo, Flushtag, Hello, Ping, Quit, Readonly, Readwrite, Replicaof, Reset, Save, Select, Shutdown, Slaveof,
+        Unwatch, Wait, Watch,
     };
     match command {
         Client => {
@@ -36,8 +36,8 @@ pub(super) fn is_dispatched_locally(command: SessionCommand, args: &[&[u8]]) -> 
         // Any in-sync copy can write an RDB file.
         SessionCommand::Psync | SessionCommand::Replconf | SessionCommand::Sync => true,
         // HELLO is executed here first, and then by the primary.
-        Acl | Asking | Auth | Bgsave | Cluster | Command | Debug | Discard | Eval | EvalRo | Evalsha | EvalshaRo
-        | Exec | Fcall | FcallRo | Flushtag | Hello | Ping | Quit | Readonly | Readwrite | Replicaof | Reset | Save
+        Acl | Asking | Auth | Cluster | Command | Debug | Discard | Eval | EvalRo | Evalsha | EvalshaRo | Exec
+        | Fcall | FcallRo | Flushtag | Hello | Ping | Quit | Readonly | Readwrite | Replicaof | Reset | Save
         | Select | Shutdown | Slaveof | Unwatch | Wait | Watch => true,
         _ => false,
     }

@@ -15,7 +15,7 @@ mod selector;
 mod sources;
 mod user;
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, OnceLock};
 
@@ -48,6 +48,8 @@ pub struct Acl {
     bucket_users: RwLock<UsersByName>,
     /// Incremented after each change. Never 0.
     version: AtomicU64,
+    /// `acl-pubsub-default allchannels`, which only a standalone server can have.
+    pub grants_all_channels: AtomicBool,
     log: Mutex<Log>,
     file_requests: OnceLock<Sender<Arc<AclFileRequest>>>,
 }
@@ -60,6 +62,7 @@ impl Default for Acl {
             bucket_users: RwLock::default(),
             sources: Mutex::new(sources),
             version: AtomicU64::new(1),
+            grants_all_channels: AtomicBool::new(false),
             log: Mutex::default(),
             file_requests: OnceLock::new(),
         }
@@ -91,6 +94,10 @@ impl Acl {
         self.is_authentication_required()
             || !self.bucket_users.read().is_empty()
             || self.users.read().values().any(|user| !user.no_password)
+    }
+
+    pub(crate) fn grants_all_channels(&self) -> bool {
+        self.grants_all_channels.load(Ordering::Relaxed)
     }
 
     /// Whether the default user has a password, even if the user is disabled.
@@ -151,27 +158,45 @@ impl Acl {
 
     /// Changes a user on this member only. On an error nothing is changed.
     pub(crate) fn change_user<E>(&self, name: &[u8], change: impl FnOnce(&mut User) -> Result<(), E>) -> Result<(), E> {
-        self.change(|sources| {
-            sources.put_own(self.preview_change(name, change)?);
-            Ok(())
-        })
+        let mut sources = self.sources.lock();
+        sources.put_own(self.preview_change(name, change)?);
+        self.refresh(&sources, [name.to_vec()]);
+        Ok(())
     }
 
     /// Removes a local user. Returns whether it existed.
     pub(crate) fn remove_user(&self, name: &[u8]) -> bool {
-        self.change(|sources| sources.remove_own(name))
+        let mut sources = self.sources.lock();
+        let has_existed = sources.remove_own(name);
+        self.refresh(&sources, [name.to_vec()]);
+        has_existed
     }
 
     /// Applies the users from the ring.
     pub(crate) fn set_ring_users(&self, users: &ringmaster_ring::Users) {
-        self.change(|sources| sources.set_ring_users(users));
+        let mut sources = self.sources.lock();
+        let changed = sources.set_ring_users(users);
+        self.refresh(&sources, changed);
+    }
+
+    /// Updates the effective users with these names.
+    fn refresh(&self, sources: &Sources, names: impl IntoIterator<Item = Vec<u8>>) {
+        let mut users = self.users.write();
+        for name in names {
+            match sources.effective_user(&name) {
+                Some(user) => users.insert(name, user),
+                None => users.remove(&name),
+            };
+        }
+        drop(users);
+        self.version.fetch_add(1, Ordering::AcqRel);
     }
 
     /// Applies the buckets from the ring.
     pub(crate) fn set_buckets(&self, ring: &ringmaster_ring::Ring) {
         let mut users = buckets::users_of(&ring.buckets);
         let sources = self.sources.lock();
-        sources.denied.apply_to(&mut users);
+        users.values_mut().for_each(|user| sources.denied.apply_to(user));
         *self.bucket_users.write() = users;
         self.version.fetch_add(1, Ordering::AcqRel);
     }
@@ -180,7 +205,7 @@ impl Acl {
     pub(crate) fn set_denied_commands(&self, text: &str) {
         self.change(|sources| {
             sources.denied = DeniedCommands::parse(text);
-            sources.denied.apply_to(&mut self.bucket_users.write());
+            self.bucket_users.write().values_mut().for_each(|user| sources.denied.apply_to(user));
         });
     }
 
@@ -210,14 +235,12 @@ impl Acl {
         self.sources.lock().has_password_file()
     }
 
-    fn change<T>(&self, change: impl FnOnce(&mut Sources) -> T) -> T {
+    /// Makes a change that may affect every user.
+    fn change(&self, change: impl FnOnce(&mut Sources)) {
         let mut sources = self.sources.lock();
-        let changed = change(&mut sources);
-        let mut users = sources.effective_users();
-        sources.denied.apply_to(&mut users);
-        *self.users.write() = users;
+        change(&mut sources);
+        *self.users.write() = sources.effective_users();
         self.version.fetch_add(1, Ordering::AcqRel);
-        changed
     }
 
     /// Adds a refusal to the ACL log, which sets the entry's count and id.
@@ -252,6 +275,17 @@ impl Acl {
         self.file_requests.get()?.send(Arc::clone(&request)).ok()?;
         Some(request)
     }
+}
+
+/// Adds `allchannels` wherever a user or a selector begins without any rights.
+pub(crate) fn with_all_channels(rules: Vec<Vec<u8>>, is_new_user: bool) -> Vec<Vec<u8>> {
+    let all = || b"allchannels".to_vec();
+    let extend = |rule: Vec<u8>| match rule.strip_prefix(b"(") {
+        Some(selector) => vec![[b"(allchannels ", selector].concat()],
+        None if rule.eq_ignore_ascii_case(b"reset") => vec![rule, all()],
+        None => vec![rule],
+    };
+    is_new_user.then(all).into_iter().chain(rules.into_iter().flat_map(extend)).collect()
 }
 
 /// Joins the rules between parentheses into one rule each. The error is the rule whose parenthesis is not closed.

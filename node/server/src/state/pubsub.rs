@@ -41,6 +41,8 @@ type Names = BTreeMap<Box<[u8]>, Subscribers>;
 #[derive(Debug)]
 pub(crate) struct PubSub {
     names: RwLock<BTreeMap<(Namespace, Kind), Names>>,
+    /// How many of these names have only subscribers that are leaving.
+    abandoned_names: AtomicUsize,
     /// The buckets that have shared channels, by name.
     buckets: RwLock<BTreeMap<Vec<u8>, u8>>,
     /// A subscriber is closed when its unsent output exceeds this.
@@ -72,6 +74,7 @@ impl Default for PubSub {
     fn default() -> Self {
         Self {
             names: RwLock::default(),
+            abandoned_names: AtomicUsize::new(0),
             buckets: RwLock::default(),
             backlog_bytes_max: AtomicUsize::new(usize::MAX),
             last_number: AtomicU64::new(rand::random()),
@@ -204,6 +207,18 @@ impl PubSub {
         found
     }
 
+    /// How many patterns [`Self::names`] would return. It lists them only if several sources may have the same one.
+    pub(crate) fn pattern_count(&self, view: View) -> usize {
+        let mut has_other_source = !self.buckets.read().is_empty() || self.abandoned_names.load(Ordering::Relaxed) > 0;
+        if view.is_global {
+            self.followers.visit(view.namespace, Kind::Pattern, |counts| has_other_source |= !counts.is_empty());
+        }
+        if has_other_source {
+            return self.names(view, Kind::Pattern, None).len();
+        }
+        self.names.read().get(&(view.namespace, Kind::Pattern)).map_or(0, |names| names.len())
+    }
+
     /// How many channels or patterns have subscribers at this member, in all namespaces.
     pub(crate) fn count(&self, kind: Kind) -> usize {
         self.names.read().iter().filter(|((_, other), _)| *other == kind).map(|(_, names)| names.len()).sum()
@@ -279,7 +294,10 @@ impl PubSub {
         let mut names = self.names.write();
         let names = names.entry(group).or_default();
         let subscribers = names.entry(name.into()).or_default();
+        let is_abandoned = |subscribers: &Subscribers| subscribers.keys().next().is_some_and(|id| *id >= LEAVING);
+        self.abandoned_names.fetch_sub(is_abandoned(subscribers).into(), Ordering::Relaxed);
         change(subscribers);
+        self.abandoned_names.fetch_add(is_abandoned(subscribers).into(), Ordering::Relaxed);
         self.mirror.update(|| Update::Name(group.1, name.into()));
         if announce {
             let staying = count(subscribers);

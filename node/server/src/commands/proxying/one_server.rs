@@ -83,14 +83,14 @@ pub(super) fn transport(
 /// Whether a request is for the primary, and neither blocks nor needs or leaves state on the connection.
 fn is_stateless(spec: &CommandSpec, args: &[&[u8]]) -> bool {
     use SessionCommand::{
-        Commandlog, Config, Function, Info, Lastsave, Latency, Module, Publish, Pubsub, Role, Script, Slowlog,
+        Bgsave, Commandlog, Config, Function, Info, Lastsave, Latency, Module, Publish, Pubsub, Role, Script, Slowlog,
         Spublish, Time,
     };
     match spec.handler {
         Handler::Data(_) => spec.accesses_data() && !is_blocking(spec, args),
         Handler::Session(
-            Commandlog | Config | Function | Info | Lastsave | Latency | Module | Publish | Pubsub | Role | Script
-            | Slowlog | Spublish | Time,
+            Bgsave | Commandlog | Config | Function | Info | Lastsave | Latency | Module | Publish | Pubsub | Role
+            | Script | Slowlog | Spublish | Time,
         ) => true,
         Handler::Session(_) => spec.flags.has(Flags::SCRIPT),
     }

@@ -8,7 +8,7 @@ use ringmaster_runtime::env::wall_now_ms;
 
 use super::permission::detailed_error;
 use super::{Call, RequestOutcome, parse};
-use crate::state::acl::{AccessRequest, AclFileAction, DEFAULT, User, merge_parentheses};
+use crate::state::acl::{AccessRequest, AclFileAction, DEFAULT, User, merge_parentheses, with_all_channels};
 use crate::state::ring_config::ChangeStatus;
 
 const NO_FILE: &str = "ERR This instance is not configured to use an ACL file. You may want to specify users via the ACL SETUSER command \
@@ -95,6 +95,7 @@ fn set_user(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
         return RequestOutcome::Replied;
     }
     let rules = match parse_rules(call) {
+        Ok(rules) if shared.acl.grants_all_channels() => with_all_channels(rules, shared.acl.user(name).is_none()),
         Ok(rules) => rules,
         Err(error) => {
             reply.error(&error);

@@ -302,7 +302,7 @@ pub(super) fn pubsub(pubsub: &PubSub, view: View, args: &[&[u8]], reply: &mut Re
         "SHARDCHANNELS" if args.len() <= 3 => names(Kind::ShardChannel, reply),
         "NUMSUB" => counts(Kind::Channel, reply),
         "SHARDNUMSUB" => counts(Kind::ShardChannel, reply),
-        "NUMPAT" => reply.count(pubsub.names(view, Kind::Pattern, None).len()),
+        "NUMPAT" => reply.count(pubsub.pattern_count(view)),
         "HELP" => super::client::write_help(
             "PUBSUB",
             &[

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use ringmaster_engine::{Flags, is_valkey_command};
 
 use super::catalog::{CommandId, CommandSet};
-use super::sources::UsersByName;
+use super::user::User;
 
 /// A parsed value of the setting. Every user holds a clone, so that each check of permissions includes it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -36,8 +36,8 @@ impl DeniedCommands {
         self.commands.as_ref().is_some_and(|commands| commands.has(id()))
     }
 
-    pub(super) fn apply_to(&self, users: &mut UsersByName) {
-        for user in users.values_mut().filter(|user| user.denied != *self) {
+    pub(super) fn apply_to(&self, user: &mut Arc<User>) {
+        if user.denied != *self {
             Arc::make_mut(user).denied = self.clone();
         }
     }

@@ -100,7 +100,7 @@ impl UserFiles {
             _ => None,
         };
         let new_users = match (&users, &self.acl) {
-            (Some(text), Some(file)) if new_users => Some(parse_users(text, &file.path)?),
+            (Some(text), Some(file)) if new_users => Some(parse_users(text, &file.path, acl.grants_all_channels())?),
             // The ACL file is unchanged, so keep the users that were added since it was read.
             _ => None,
         };
@@ -225,7 +225,11 @@ fn parse_passwords(text: &[u8], path: &Path) -> Result<Vec<PasswordDigest>, User
 
 /// Parses lines of the form `user NAME rule…`, in any order, and skips empty ones. If the default user is not listed,
 /// it has all permissions.
-fn parse_users(text: &[u8], path: &Path) -> Result<BTreeMap<Vec<u8>, Arc<User>>, UserFileError> {
+fn parse_users(
+    text: &[u8],
+    path: &Path,
+    grants_all_channels: bool,
+) -> Result<BTreeMap<Vec<u8>, Arc<User>>, UserFileError> {
     let mut users = BTreeMap::new();
     let mut errors = Vec::new();
     let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text);
@@ -235,7 +239,7 @@ fn parse_users(text: &[u8], path: &Path) -> Result<BTreeMap<Vec<u8>, Arc<User>>,
             continue;
         }
         let location = format!("{}:{}", path.display(), index.saturating_add(1));
-        match parse_user(line) {
+        match parse_user(line, grants_all_channels) {
             Ok(user) if users.contains_key(&user.name) => {
                 let name = String::from_utf8_lossy(&user.name).into_owned();
                 errors.push(format!("WARNING: Duplicate user '{name}' found on line {}.", index.saturating_add(1)));
@@ -254,10 +258,10 @@ fn parse_users(text: &[u8], path: &Path) -> Result<BTreeMap<Vec<u8>, Arc<User>>,
 /// What is wrong with a line of the form `user NAME rule…`.
 #[must_use]
 pub fn user_line_problem(line: &str) -> Option<String> {
-    Some(parse_user(line.as_bytes()).err()?.trim_start_matches([':', ' ']).to_owned())
+    Some(parse_user(line.as_bytes(), false).err()?.trim_start_matches([':', ' ']).to_owned())
 }
 
-fn parse_user(line: &[u8]) -> Result<User, String> {
+fn parse_user(line: &[u8], grants_all_channels: bool) -> Result<User, String> {
     let words: Vec<&[u8]> = line.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty()).collect();
     let [keyword, name, rules @ ..] = words.as_slice() else {
         return Err(" should start with user keyword followed by the username".to_owned());
@@ -269,7 +273,7 @@ fn parse_user(line: &[u8]) -> Result<User, String> {
     let rules = merge_parentheses(rules).map_err(|from| {
         format!(": Unmatched parenthesis in selector definition '{}'", String::from_utf8_lossy(&from))
     })?;
-    for rule in rules {
+    for rule in if grants_all_channels { super::with_all_channels(rules, true) } else { rules } {
         user.apply(&rule).map_err(|error| match error {
             super::RuleError::UnknownCommand => {
                 format!(": Error in applying operation '{}': {error}", String::from_utf8_lossy(&rule))
@@ -357,7 +361,7 @@ mod tests {
     #[test]
     fn a_file_with_errors_changes_nothing_and_reports_their_lines() {
         let path = Path::new("users.acl");
-        let error = |text: &str| parse_users(text.as_bytes(), path).unwrap_err().to_string();
+        let error = |text: &str| parse_users(text.as_bytes(), path, false).unwrap_err().to_string();
         let end = " WARNING: ACL errors detected, no change to the previously active ACL rules was performed";
         assert_eq!(
             error("user a on +foo\nuser b bar\n"),

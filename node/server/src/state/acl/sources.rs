@@ -6,6 +6,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use itertools::EitherOrBoth::{Both, Left, Right};
+use itertools::Itertools;
 use ringmaster_ring::{Author, RingUser, UserRules};
 
 use super::catalog::CommandId;
@@ -30,7 +32,7 @@ pub(super) struct Sources {
 #[derive(Debug)]
 struct SharedUser {
     user: Arc<User>,
-    from: RingUser,
+    from: Arc<RingUser>,
 }
 
 impl Default for Sources {
@@ -48,20 +50,22 @@ impl Default for Sources {
 
 impl Sources {
     pub(super) fn effective_users(&self) -> UsersByName {
-        let mut users = self.own.clone();
-        if self.has_acl_file {
-            return users;
+        let names = self.own.keys().chain(self.shared.keys());
+        names.filter_map(|name| Some((name.clone(), self.effective_user(name)?))).collect()
+    }
+
+    pub(super) fn effective_user(&self, name: &[u8]) -> Option<Arc<User>> {
+        let shared = self.shared.get(name).filter(|_| !self.has_acl_file);
+        let mut user = Arc::clone(shared.map(|shared| &shared.user).or_else(|| self.own.get(name))?);
+        // The password file applies unless the `CacheCluster` defines `default` itself. The `CacheCluster` also
+        // configures that file, so its own definition takes precedence.
+        if let (DEFAULT, Some(Author::Client), Some(passwords)) =
+            (name, shared.map(|it| it.from.author), &self.passwords)
+        {
+            Arc::make_mut(&mut user).set_passwords(passwords.clone());
         }
-        for (name, SharedUser { user, from }) in &self.shared {
-            let mut user = Arc::clone(user);
-            // The password file applies unless the `CacheCluster` defines `default` itself. The `CacheCluster` also
-            // configures that file, so its own definition takes precedence.
-            if let (DEFAULT, Author::Client, Some(passwords)) = (name.as_slice(), from.author, &self.passwords) {
-                Arc::make_mut(&mut user).set_passwords(passwords.clone());
-            }
-            users.insert(name.clone(), user);
-        }
-        users
+        self.denied.apply_to(&mut user);
+        Some(user)
     }
 
     pub(super) fn has_acl_file(&self) -> bool {
@@ -105,20 +109,30 @@ impl Sources {
         self.has_acl_file = true;
     }
 
-    /// Applies the users from the ring.
-    pub(super) fn set_ring_users(&mut self, users: &ringmaster_ring::Users) {
-        // There may be thousands of users, and most are unchanged, so reuse the parsed ones.
-        let mut former = std::mem::take(&mut self.shared);
-        let read = |(name, user): (&String, &RingUser)| {
-            let known = former.remove(name.as_bytes()).filter(|known| known.from == *user);
-            let read = || SharedUser { user: Arc::new(read(name, &user.rules)), from: user.clone() };
-            (name.clone().into_bytes(), known.unwrap_or_else(read))
-        };
-        self.shared = users.users.iter().map(read).collect();
-        if !self.has_acl_file {
-            // Drop the local copy of a user that is now in the ring, so that deleting it from the ring deletes it here.
-            self.own.retain(|name, _| name == DEFAULT || !self.shared.contains_key(name));
+    /// Applies the users from the ring, and returns the names of those that have changed.
+    pub(super) fn set_ring_users(&mut self, users: &ringmaster_ring::Users) -> Vec<Vec<u8>> {
+        // There may be thousands of users, and most are unchanged. Both maps have the same order.
+        let pairs =
+            self.shared.iter().merge_join_by(&users.users, |(old, _), (new, _)| old.as_slice().cmp(new.as_bytes()));
+        let changes = pairs.filter_map(|pair| match pair {
+            Both((_, old), (_, new)) if old.from == *new => None,
+            Both(_, (name, new)) | Right((name, new)) => {
+                let user = SharedUser { user: Arc::new(read(name, &new.rules)), from: Arc::clone(new) };
+                Some((name.clone().into_bytes(), Some(user)))
+            }
+            Left((name, _)) => Some((name.clone(), None)),
+        });
+        let mut names = Vec::new();
+        for (name, user) in changes.collect::<Vec<_>>() {
+            if user.is_some() && !self.has_acl_file && name != DEFAULT {
+                // Drop the local copy of a user that is now in the ring, so that deleting it from the ring deletes it here.
+                self.own.remove(&name);
+            }
+            self.shared.remove(&name);
+            self.shared.extend(user.map(|user| (name.clone(), user)));
+            names.push(name);
         }
+        names
     }
 }
 
@@ -208,7 +222,7 @@ mod tests {
 
     fn shared(users: &[(&str, &str, Author)]) -> Users {
         let user = |rules: &str, author| RingUser { rules: UserRules(rules.to_owned()), author };
-        let users = users.iter().map(|(name, rules, author)| ((*name).to_owned(), user(rules, *author)));
+        let users = users.iter().map(|(name, rules, author)| ((*name).to_owned(), user(rules, *author).into()));
         Users { users: users.collect(), ..Users::default() }
     }
 
