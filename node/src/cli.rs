@@ -59,6 +59,9 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
         Some("redis-stack-server") => {
             Err(anyhow::anyhow!("this image has no modules: use redis-server if the application needs none"))
         }
+        Some("memcached" | "-m") => Err(anyhow::anyhow!(
+            "in place of `memcached -m 256`, use `standalone --memcached-port 11211 --memory-max 256Mi --dir=`"
+        )),
         Some("sh" | "bash") => Err(anyhow::anyhow!(
             "this image has no shell: give redis-server its arguments directly, or a password in REDIS_PASSWORD"
         )),

@@ -1,11 +1,12 @@
 //! `redis-cli` and `valkey-cli` in the image: enough of them for health checks and a quick look.
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context;
 use clap::{ArgAction, Parser};
-use redis::{Connection, ConnectionInfo, IntoConnectionInfo, RedisResult, Value};
+use redis::{Connection, ConnectionAddr, ConnectionInfo, IntoConnectionInfo, RedisResult, Value};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -19,6 +20,9 @@ pub(crate) struct RedisCli {
     /// The server's port.
     #[arg(short, default_value_t = 6379)]
     port: u16,
+    /// The server's Unix socket, instead of -h and -p.
+    #[arg(short)]
+    socket: Option<PathBuf>,
     /// A URL such as redis://:password@host:6379/0, instead of -h and -p.
     #[arg(short)]
     url: Option<String>,
@@ -58,9 +62,10 @@ impl RedisCli {
     }
 
     fn connect(&self) -> anyhow::Result<Connection> {
-        let address: ConnectionInfo = match &self.url {
-            Some(url) => url.replacen("valkey://", "redis://", 1).into_connection_info()?,
-            None => (self.host.as_str(), self.port).into_connection_info()?,
+        let address: ConnectionInfo = match (&self.url, &self.socket) {
+            (_, Some(path)) => ConnectionAddr::Unix(path.clone()).into_connection_info()?,
+            (Some(url), None) => url.replacen("valkey://", "redis://", 1).into_connection_info()?,
+            (None, None) => (self.host.as_str(), self.port).into_connection_info()?,
         };
         let place = address.addr().to_string();
         let connected = redis::Client::open(address)?.get_connection_with_timeout(CONNECT_TIMEOUT);

@@ -279,6 +279,7 @@ impl Member {
         start_streams(&mut threads, Arc::clone(&control), env, streams, outgoing, Arc::clone(&shared))?;
         start_housekeeper(Arc::downgrade(&control), Arc::clone(&shared), options, lazy_free)?;
         memory_monitor::watch(control.driver(), &shared);
+        options.standalone.iter().for_each(|standalone| standalone.configure(control.driver().engine(), &shared.acl));
         // Load the users before the first client connects.
         let mut users = UserFiles::new(options.acl_file.clone(), options.password_file.clone());
         users.read_into(&shared.acl).context("--acl-file, --password-file")?;
@@ -533,6 +534,7 @@ fn serve_config(options: &Options) -> ServeConfig {
         sentinel: options.sentinel.clone(),
         settings: options.standalone.iter().flat_map(|standalone| standalone.server_settings.clone()).collect(),
         is_standalone: options.standalone.is_some(),
+        unix_socket: options.standalone.as_ref().and_then(|standalone| standalone.unix_socket.clone()),
         moves_after_requests: std::env::var(MOVES_VARIABLE).ok().and_then(|requests| requests.parse().ok()),
         ..ServeConfig::default()
     }

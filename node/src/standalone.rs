@@ -16,15 +16,17 @@ use std::net::{IpAddr, ToSocketAddrs};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
 
 use anyhow::{Context, bail, ensure};
 use clap::builder::BoolishValueParser;
 use clap::{Arg, ArgAction, Parser, ValueEnum};
 use import::RedisFiles;
 use redis_settings::RedisSettings;
-use ringmaster_ring::{ClusterUuid, MemberId, OnDataLoss, Ring, Settings, ShardId};
+use ringmaster_engine::Engine;
+use ringmaster_ring::{ClusterUuid, DATABASES, MemberId, OnDataLoss, Ring, Settings, ShardId};
 use ringmaster_runtime::memory::cgroup::{self, Cgroup};
-use ringmaster_server::ClientLimits;
+use ringmaster_server::{Acl, ClientLimits, UnixSocket};
 use rustix::fs::{MemfdFlags, memfd_create};
 pub(crate) use start::start;
 use tempfile::TempDir;
@@ -38,6 +40,8 @@ const SHARD: ShardId = ShardId(0);
 const CLIENT_PORT: u16 = 6379;
 /// The server's own folder inside `--dir`.
 const FOLDER: &str = "standalone";
+/// How the name of a temporary folder begins.
+const PREFIX: &str = "ringmaster-";
 /// The memory monitor keeps the container's limit divided by this free for clients.
 const CLIENTS_DIVISOR: u64 = 8;
 /// Any of these means that the process belongs to a cluster.
@@ -110,6 +114,17 @@ pub struct Setup {
     pub(crate) server_settings: Vec<(String, String)>,
     /// Warnings about the options, for the log.
     pub(crate) notes: Vec<String>,
+    pub(crate) unix_socket: Option<UnixSocket>,
+    database_count: u8,
+    grants_all_channels: bool,
+}
+
+impl Setup {
+    /// Applies the settings that cannot change later. Call it before the users are loaded.
+    pub(crate) fn configure(&self, engine: &Engine, acl: &Acl) {
+        engine.database_count.store(self.database_count, Ordering::Relaxed);
+        acl.grants_all_channels.store(self.grants_all_channels, Ordering::Relaxed);
+    }
 }
 
 /// The files that a standalone server needs only while it runs.
@@ -203,7 +218,9 @@ impl Standalone {
         let ring_dir = match &dir {
             Some(dir) => dir.join("ring"),
             None => {
-                let created = TempDir::with_prefix("ringmaster-").context("without --dir, TMPDIR must be writable")?;
+                // A container with a read-only root still has /dev/shm.
+                let created = TempDir::with_prefix(PREFIX).or_else(|_| TempDir::with_prefix_in(PREFIX, "/dev/shm"));
+                let created = created.context("without --dir, TMPDIR or /dev/shm must be writable")?;
                 files.ring.insert(created).path().to_owned()
             }
         };
@@ -233,7 +250,15 @@ impl Standalone {
         let settings =
             Settings { copies: 1, on_data_loss: OnDataLoss::Wait, compresses: self.compression, ..Settings::default() };
         Ok(Options {
-            standalone: Some(Setup { settings, redis_files, server_settings: redis.live, notes }),
+            standalone: Some(Setup {
+                settings,
+                redis_files,
+                server_settings: redis.live,
+                notes,
+                unix_socket: redis.socket_path.map(|path| UnixSocket { path, mode: redis.socket_mode }),
+                database_count: redis.database_count.unwrap_or(DATABASES),
+                grants_all_channels: redis.grants_all_channels,
+            }),
             password_file,
             acl_file,
             client_memory: member.client_memory.or(client_memory),

@@ -11,3 +11,4 @@ pub(crate) mod ports;
 pub(crate) mod ring_updates;
 pub(crate) mod sentinel;
 mod sidecar;
+mod unix_socket;

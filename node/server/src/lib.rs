@@ -29,7 +29,7 @@ pub use state::audit::AuditLog;
 pub use state::buckets::maintain_buckets;
 pub use state::config::{canonical_setting_name, setting_has_effect, setting_names, setting_problem};
 pub use state::limits::{ClientLimits, OutputLimit, parse_bytes, set_limit};
-pub use state::options::{DebugCommand, ProtocolPort, ProxyPort, SentinelConfig, ServeConfig};
+pub use state::options::{DebugCommand, ProtocolPort, ProxyPort, SentinelConfig, ServeConfig, UnixSocket};
 pub use state::stats::{Stats, Totals};
 pub use state::tls::Tls;
 pub use state::watchdog::Watchdog;

@@ -68,7 +68,15 @@ pub(super) fn read(arguments: &[OsString]) -> anyhow::Result<Vec<Directive>> {
         }
     }
     all.splice(files..files, of_variables);
-    expand_includes(all, 0)
+    let mut dir = PathBuf::new();
+    let mut all = expand_includes(all, &mut dir, 0)?;
+    for Directive { values, .. } in all.iter_mut().filter(|it| ["aclfile", "unixsocket"].contains(&it.name.as_str())) {
+        values
+            .iter_mut()
+            .filter(|path| !path.is_empty())
+            .for_each(|path| *path = dir.join(&path).display().to_string());
+    }
+    Ok(all)
 }
 
 /// Like [`variable`], but as in Bitnami's images, a variable whose name ends in `_FILE` may name a file with the value.
@@ -132,19 +140,37 @@ fn is_flag(word: &str) -> bool {
     name.is_some_and(|name| setting_has_effect(&canonical_setting_name(name)).is_some())
 }
 
-fn expand_includes(directives: Vec<Directive>, depth: usize) -> anyhow::Result<Vec<Directive>> {
+/// Redis changes its working directory at each `dir`, so later relative paths begin at `dir`.
+fn expand_includes(directives: Vec<Directive>, dir: &mut PathBuf, depth: usize) -> anyhow::Result<Vec<Directive>> {
     let mut all = Vec::new();
     for directive in directives {
         match (directive.name.as_str(), directive.values.as_slice()) {
-            ("include", [path]) => {
-                ensure!(depth < INCLUDE_DEPTH_MAX, "{path} includes itself");
-                let text = read_text(Path::new(path)).with_context(|| format!("cannot read {path}"))?;
-                all.extend(expand_includes(from_file(path, &text)?, depth + 1)?);
+            ("include", [pattern]) => {
+                ensure!(depth < INCLUDE_DEPTH_MAX, "{pattern} includes itself");
+                for path in included_files(dir, pattern).with_context(|| format!("{}: include", directive.origin))? {
+                    let name = path.display().to_string();
+                    let text = read_text(&path).with_context(|| format!("cannot read {name}"))?;
+                    all.extend(expand_includes(from_file(&name, &text)?, dir, depth + 1)?);
+                }
+            }
+            ("dir", [path]) if !path.is_empty() => {
+                dir.push(path);
+                all.push(Directive { values: vec![dir.display().to_string()], ..directive });
             }
             _ => all.push(directive),
         }
     }
     Ok(all)
+}
+
+/// In alphabetical order. A pattern with wildcards need not match any file.
+fn included_files(dir: &Path, pattern: &str) -> anyhow::Result<Vec<PathBuf>> {
+    if !pattern.contains(['*', '?', '[']) {
+        return Ok(vec![dir.join(pattern)]);
+    }
+    let pattern = Path::new(&glob::Pattern::escape(&dir.to_string_lossy())).join(pattern);
+    let options = glob::MatchOptions { require_literal_leading_dot: true, ..glob::MatchOptions::new() };
+    Ok(glob::glob_with(&pattern.to_string_lossy(), options)?.collect::<Result<_, _>>()?)
 }
 
 fn from_file(path: &str, text: &[u8]) -> anyhow::Result<Vec<Directive>> {

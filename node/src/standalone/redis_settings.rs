@@ -1,6 +1,6 @@
 //! Applies the settings of a `redis-server` or `valkey-server` to a standalone server.
 //!
-//! A setting that this server has is applied. One that would weaken safety if it were ignored is refused, and so is an
+//! A setting that this server has is applied. One that clients or safety depend on is otherwise refused, and so is an
 //! unknown one, which may be a misspelled `requirepass`. The rest is ignored, and the log names it.
 
 use std::collections::BTreeSet;
@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use clap::ValueEnum;
-use ringmaster_ring::DENIED_COMMANDS;
+use ringmaster_ring::{DATABASES, DENIED_COMMANDS};
 use ringmaster_server::{DebugCommand, setting_has_effect, setting_problem, user_line_problem};
 
 use super::directives::Directive;
@@ -42,6 +42,12 @@ pub(super) struct RedisSettings {
     pub(super) debug_command: Option<DebugCommand>,
     pub(super) log: Option<&'static str>,
     pub(super) ignored: BTreeSet<String>,
+    pub(super) socket_path: Option<PathBuf>,
+    pub(super) socket_mode: Option<u32>,
+    pub(super) database_count: Option<u8>,
+    pub(super) grants_all_channels: bool,
+    /// The port that cluster clients are to be told.
+    announced_port: Option<u16>,
     /// Whether the last `save` turned snapshots on.
     saves: Option<bool>,
     /// Whether Redis would write an append-only file.
@@ -65,6 +71,15 @@ impl RedisSettings {
                 name.split(|it: char| !it.is_ascii_alphanumeric() && !"-_".contains(it)).next().unwrap_or_default();
             settings.apply_one(&name, &values, server).with_context(|| format!("{origin}: {shown}"))?;
         }
+        let has_only_socket = settings.socket_path.is_some() && !server.cluster_mode;
+        ensure!(
+            server.client_port > 0 || has_only_socket,
+            "port 0 needs `unixsocket`, and cannot be used in cluster mode"
+        );
+        ensure!(
+            !server.cluster_mode || settings.announced_port.is_none_or(|port| port == server.client_port),
+            "cluster-announce-port cannot differ from `port`: publish that port under its own number"
+        );
         settings.appends = settings.files.is_append_only.unwrap_or(mounts::appends_by_default()?);
         if settings.syncs_always && settings.appends {
             server.sync = StorageSync::Always;
@@ -107,8 +122,27 @@ impl RedisSettings {
             "requirepass" => (server.password, server.password_file) = (Some(one()?.to_owned()), None),
             "maxmemory" => server.memory_max = parse_size(one()?).map_err(anyhow::Error::msg)?,
             "maxmemory-policy" => server.policy = Some(choice::<Policy>(one()?)?),
-            "port" => {
-                server.client_port = one()?.parse().ok().filter(|port| *port > 0).context("it must be 1 to 65535")?
+            "port" => server.client_port = one()?.parse().context("it must be 0 to 65535")?,
+            "unixsocket" => self.socket_path = Some(one()?).filter(|path| !path.is_empty()).map(PathBuf::from),
+            "unixsocketperm" => {
+                let mode = u32::from_str_radix(one()?, 8).ok().filter(|mode| *mode <= 0o777);
+                self.socket_mode = Some(mode.context("it must be 0 to 777")?).filter(|mode| *mode > 0);
+            }
+            "unixsocketgroup" if !one()?.is_empty() => {
+                bail!("the socket gets the server's group: run it with that group")
+            }
+            "databases" | "cluster-databases" => {
+                let count = one()?.parse().ok().filter(|count| (1..=DATABASES).contains(count));
+                let count =
+                    count.with_context(|| format!("it must be 1 to {DATABASES}: there are no more databases"))?;
+                self.database_count = if name == "databases" { Some(count) } else { self.database_count };
+            }
+            "acl-pubsub-default" => {
+                self.grants_all_channels = match one()?.to_ascii_lowercase().as_str() {
+                    "allchannels" => true,
+                    "resetchannels" => false,
+                    _ => bail!("it must be allchannels or resetchannels"),
+                }
             }
             "bind" => server.bind = Some(self.choose_address(&all)?),
             "protected-mode" => self.is_protected = Some(is_yes()?),
@@ -126,7 +160,14 @@ impl RedisSettings {
                 self.saves = Some(!numbers.context("it takes numbers, or \"\"")?.is_empty());
             }
             "cluster-enabled" => server.cluster_mode = is_yes()?,
-            "cluster-announce-ip" | "cluster-announce-hostname" if !one()?.is_empty() => server.announce_host = all,
+            "cluster-announce-ip" | "cluster-announce-hostname" | "cluster-announce-client-ipv4"
+                if !one()?.is_empty() =>
+            {
+                server.announce_host = all;
+            }
+            "cluster-announce-port" | "cluster-announce-client-port" => {
+                self.announced_port = Some(one()?.parse().context("it must be 0 to 65535")?).filter(|port| *port > 0);
+            }
             "maxclients" => {
                 self.connections_max = Some(one()?.parse().ok().filter(|max| *max > 0).context("it must be a number")?)
             }
@@ -155,6 +196,11 @@ impl RedisSettings {
             DENIED_COMMANDS => self.deny(&all)?,
             "loadmodule" => bail!("modules cannot be loaded. Remove it if the application needs none"),
             "tls-port" if all != "0" => bail!("a standalone server has no TLS. Use a CacheCluster with spec.tls"),
+            "rdma-port" if all != "0" => bail!("a standalone server has no RDMA. Use `port`"),
+            "import-mode" if is_yes()? => bail!("keys always expire. To bring data, put a dump.rdb into `dir`"),
+            "locale-collate" if !["", "C", "POSIX"].contains(&one()?) => {
+                bail!("texts are compared byte by byte, as with C")
+            }
             "replicaof" if !all.eq_ignore_ascii_case("no one") => {
                 bail!("a standalone server cannot be a replica. Use a CacheCluster with `copies` or `follow`")
             }

@@ -45,6 +45,8 @@ pub(crate) async fn start(
     if !reporter.requires_authentication() {
         tracing::warn!("there is no password: anyone who reaches the port can read and change all data");
     }
+    // Testcontainers waits for this text, with its asterisk.
+    tracing::info!("* Ready to accept connections");
     Ok(())
 }
 

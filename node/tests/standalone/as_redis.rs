@@ -1,5 +1,6 @@
 //! Starts the server with the arguments, files and variables of Redis's image, and uses its `redis-cli`.
 
+use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -207,6 +208,54 @@ fn flushes_and_changes_are_logged_with_their_client_and_without_passwords() {
 }
 
 #[test]
+fn with_port_0_it_serves_only_on_its_socket() {
+    let words = ["--port", "0", "--unixsocket", "cache.sock", "--unixsocketperm", "660"];
+    let redis = AsRedis::start(&words, &[]);
+    let socket = redis.server.scratch.path().join("cache.sock");
+    assert_eq!(socket.metadata().unwrap().permissions().mode() & 0o777, 0o660);
+    let cli = |words: &str| redis.cli(&format!("-s {} {words}", socket.display()));
+    assert_eq!(["incr a", "get a", "config get port"].map(cli), ["1", "1", "port 0"]);
+    let files = std::fs::read_dir(format!("/proc/{}/fd", redis.server.process.id())).unwrap();
+    let own: Vec<_> = files.filter_map(|file| file.ok()?.path().read_link().ok()).collect();
+    let is_own_listener = |row: &Vec<&str>| row[3] == "0A" && own.contains(&format!("socket:[{}]", row[9]).into());
+    let table = std::fs::read_to_string("/proc/net/tcp").unwrap();
+    let listeners = table.lines().map(|row| row.split_whitespace().collect()).filter(is_own_listener);
+    assert_eq!(listeners.count(), 2, "only the internal ports are open");
+    until("the line that Testcontainers waits for", || redis.log().contains("* Ready to accept connections"));
+}
+
+#[test]
+fn paths_begin_at_dir_and_an_include_may_have_wildcards() {
+    let files = [
+        ("redis.conf", "aclfile users.acl\ndir base\ninclude conf.d/*.conf\ninclude none/*.conf"),
+        ("base/conf.d/1.conf", "databases 8\nacl-pubsub-default allchannels"),
+        ("base/conf.d/2.conf", "databases 2"),
+        ("base/conf.d/.hidden.conf", "nonsense"),
+        ("base/users.acl", "user ann on >pw +publish\nuser bob on >pw resetchannels +publish"),
+    ];
+    let redis = AsRedis::start(&["redis-server", "redis.conf"], &files);
+    assert_eq!(redis.cli("config get acl-pubsub-default databases"), "acl-pubsub-default allchannels databases 2");
+    assert_eq!(["select 1", "select 2"].map(|words| redis.cli(words)), ["OK", "ERR DB index is out of range"]);
+    assert_eq!(redis.cli("acl setuser eve on >pw (+publish)"), "OK");
+    let may_publish = |user| redis.cli(&format!("--user {user} -a pw publish news x")) == "0";
+    assert_eq!(["ann", "bob", "eve"].map(may_publish), [true, false, true]);
+}
+
+#[test]
+fn it_starts_without_a_writable_temporary_folder() {
+    assert_eq!(AsRedis::start(&["--save", "", "TMPDIR=/proc"], &[]).cli("ping"), "PONG");
+}
+
+#[test]
+fn a_transaction_that_lowers_the_memory_limit_still_runs() {
+    let redis = AsRedis::start(&["redis-server"], &[]);
+    let mut client = redis.server.client();
+    client.set::<_, _, ()>("other", 1).unwrap();
+    redis::pipe().atomic().set("a", 1).cmd("CONFIG").arg(&["SET", "maxmemory", "1"]).exec(&mut client).unwrap();
+    assert_eq!(["get a", "config get maxmemory"].map(|words| redis.cli(words)), ["1", "maxmemory 1"]);
+}
+
+#[test]
 fn a_setting_that_cannot_be_ignored_is_refused_with_its_place() {
     for (words, cause) in [
         (&["--rename-command", "FLUSHALL", "secret"][..], "cannot be renamed"),
@@ -228,6 +277,12 @@ fn a_setting_that_cannot_be_ignored_is_refused_with_its_place() {
         (&["missing.conf"], "cannot read missing.conf"),
         (&["standalone", "REDIS_TLS_ENABLED=yes"], "REDIS_TLS_ENABLED"),
         (&["standalone", "REDIS_DISABLE_COMMANDS=FLUSHALL,KEY"], "REDIS_DISABLE_COMMANDS"),
+        (&["--databases", "32"], "databases: it must be 1 to 16"),
+        (&["--port", "0"], "port 0 needs `unixsocket`"),
+        (&["--unixsocketgroup", "web"], "unixsocketgroup"),
+        (&["--cluster-enabled", "yes", "--cluster-announce-port", "1"], "cluster-announce-port"),
+        (&["--import-mode", "yes"], "import-mode"),
+        (&["memcached", "-m", "256"], "standalone --memcached-port 11211"),
         (&["sh", "-c", "redis-server"], "no shell"),
         (&["redis-server", "RINGMASTER_MEMBER=1"], "is for a member"),
     ] {

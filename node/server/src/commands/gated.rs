@@ -22,7 +22,7 @@ use crate::state::thread::Thread;
 const TOO_FEW_COPIES: &str = "NOREPLICAS Not enough good replicas to write.";
 const DISK_STOPPED: &str = "MISCONF The disk is full or has failed, so this write would be lost: see the server's log or the cluster's status.";
 const LOADING: &str = "LOADING The cluster is being restored from a backup";
-const LOADING_STANDALONE: &str = "LOADING The server is loading the dataset in memory";
+pub(super) const LOADING_STANDALONE: &str = "LOADING The server is loading the dataset in memory";
 /// On a connection that clients share, a request waits for a script only until that script has run this long.
 const SHARED_WAIT_MAX: Duration = Duration::from_millis(20);
 /// A read with a longer reply is executed again on a private connection.

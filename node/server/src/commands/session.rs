@@ -139,6 +139,9 @@ impl<'a> Call<'a> {
             SessionCommand::Module => process::module(&self, reply),
             SessionCommand::Monitor => return self.monitor(reply),
             SessionCommand::Ping if self.closes_at_ping() => return RequestOutcome::Close,
+            SessionCommand::Ping if let Some(diversion) = self.while_loading() => {
+                return diversion.apply(self.thread, reply);
+            }
             SessionCommand::Ping => ping(self.args, self.session.is_resp2_subscriber(reply.protocol()), reply),
             SessionCommand::Psubscribe => return pubsub::subscribe(&mut self, Kind::Pattern, reply),
             SessionCommand::Psync | SessionCommand::Sync => return sync::sync(&mut self, reply),

@@ -4,6 +4,8 @@
 use std::cell::RefCell;
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener as SharedListener};
+use std::os::unix::net::UnixListener as SharedUnixListener;
+use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
@@ -17,14 +19,14 @@ use ringmaster_runtime::env::boot_now;
 use ringmaster_runtime::heap::{Purger, collect_on_request};
 use ringmaster_runtime::memory::defrag;
 use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
-use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener};
 use tokio::runtime::{Builder, LocalOptions};
 use tokio::sync::watch;
 use tokio::task::{spawn_local, yield_now};
 
 use super::connection::Connection;
 use super::ports::ProtocolPorts;
-use super::{handshake, over_limit, ring_updates};
+use super::{handshake, over_limit, ring_updates, unix_socket};
 use crate::net::stream::ClientStream;
 use crate::proxy::source;
 use crate::state::command_log::Stopwatch;
@@ -41,7 +43,7 @@ use crate::state::wake::Waiters;
 use crate::state::{Shared, ring_config};
 
 /// How many connections may wait in the kernel to be accepted.
-const BACKLOG: u32 = 1_024;
+pub(super) const BACKLOG: u32 = 1_024;
 /// How many connections a thread accepts before it yields to its existing ones.
 const ACCEPTS_PER_TURN: u32 = 16;
 /// How many tracked keys (client-side caching) a thread scans before it yields to its connections.
@@ -68,6 +70,8 @@ pub enum ServeError {
     Bind(String),
     #[error("cannot listen on {address}")]
     Listen { address: SocketAddr, source: io::Error },
+    #[error("cannot listen on the Unix socket {}", path.display())]
+    ListenAtPath { path: PathBuf, source: io::Error },
     #[error("the setting {0} is invalid")]
     Setting(String),
     #[error("cannot start a serving thread")]
@@ -100,6 +104,10 @@ pub fn start(config: ServeConfig, shared: Arc<Shared>) -> Result<ServeHandle, Se
         let address = SocketAddr::new(ip, config.client_port);
         drop(listen_shared(address).map_err(|source| ServeError::Listen { address, source })?);
     }
+    let unix = config.unix_socket.as_ref().map(|socket| {
+        unix_socket::listen(socket).map_err(|source| ServeError::ListenAtPath { path: socket.path.clone(), source })
+    });
+    let unix = unix.transpose()?;
     let count = config.threads.max(1);
     let config = Arc::new(config);
     let (stop, stopped) = watch::channel(false);
@@ -122,6 +130,7 @@ pub fn start(config: ServeConfig, shared: Arc<Shared>) -> Result<ServeHandle, Se
             signal: Arc::clone(signal),
             stopped: stopped.clone(),
             proxy: proxy.as_ref().map(SharedListener::try_clone).transpose()?,
+            unix: unix.as_ref().map(SharedUnixListener::try_clone).transpose()?,
             ports: Arc::clone(&ports),
         };
         let (report, reported) = mpsc::channel();
@@ -203,13 +212,14 @@ struct ThreadArgs {
     signal: Arc<crate::state::wake::ThreadSignal>,
     stopped: watch::Receiver<bool>,
     proxy: Option<SharedListener>,
+    unix: Option<SharedUnixListener>,
     ports: Arc<ProtocolPorts>,
 }
 
 impl ThreadArgs {
     /// The thread's main function. It first reports its port, or the error that prevents it from listening.
     fn run(self, report: &mpsc::Sender<io::Result<u16>>) {
-        let Self { number, address, config, shared, counters, signal, mut stopped, proxy, ports } = self;
+        let Self { number, address, config, shared, counters, signal, mut stopped, proxy, unix, ports } = self;
         let runtime = match Builder::new_current_thread().enable_all().build_local(LocalOptions::default()) {
             Ok(runtime) => runtime,
             Err(error) => return drop(report.send(Err(error))),
@@ -218,14 +228,15 @@ impl ThreadArgs {
         let entered = runtime.enter();
         let unassigned = config.guest_port.and_then(|port| listen_for_unassigned(SocketAddr::new(address.ip(), port)));
         let listening = || {
-            let listener = listen(address)?;
-            let port = listener.local_addr()?.port();
-            Ok((listener, proxy.map(TcpListener::from_std).transpose()?, port))
+            let listener = (address.port() > 0 || unix.is_none()).then(|| listen(address)).transpose()?;
+            let port = listener.as_ref().map(TcpListener::local_addr).transpose()?.map_or(0, |at| at.port());
+            let proxy = proxy.map(TcpListener::from_std).transpose()?;
+            Ok((listener, proxy, unix.map(UnixListener::from_std).transpose()?, port))
         };
-        let (listener, proxy) = match listening() {
-            Ok((listener, proxy, port)) => {
+        let (listener, proxy, unix) = match listening() {
+            Ok((listener, proxy, unix, port)) => {
                 drop(report.send(Ok(port)));
-                (listener, proxy)
+                (listener, proxy, unix)
             }
             Err(error) => return drop(report.send(Err(error))),
         };
@@ -269,7 +280,8 @@ impl ThreadArgs {
                     wait_for_first_ring(&thread).await;
                     ring_config::apply_newest(&thread);
                     tokio::join!(
-                        accept_all(&thread, Some(&listener), false),
+                        accept_all(&thread, listener.as_ref(), false),
+                        accept_at_path(&thread, unix.as_ref()),
                         accept_all(&thread, proxy.as_ref(), thread.config.cluster_mode),
                         accept_all(&thread, unassigned.as_ref(), false),
                         ports.follow(&thread),
@@ -277,7 +289,7 @@ impl ThreadArgs {
                 } => {}
                 _ = stopped.wait_for(|stopped| *stopped) => {}
             }
-            drop((listener, proxy, unassigned, ports));
+            drop((listener, proxy, unix, unassigned, ports));
             // Released replies are still sent. Held replies and parked requests are dropped with their connections.
             if thread.shared.registry.count() > 0 {
                 tokio::time::sleep(SHUTDOWN_TIMEOUT).await;
@@ -375,10 +387,22 @@ async fn accept_all(thread: &Rc<Thread>, listener: Option<&TcpListener>, at_prox
     accept_each(listener, |stream, peer| spawn_connection(thread, stream, peer, at_proxy_port)).await;
 }
 
+async fn accept_at_path(thread: &Rc<Thread>, listener: Option<&UnixListener>) {
+    let Some(listener) = listener else { return };
+    accept_with(|| unix_socket::accept(listener), |stream, peer| spawn_connection(thread, stream, peer, false)).await;
+}
+
 pub(crate) async fn accept_each(listener: &TcpListener, take: impl Fn(TcpStream, SocketAddr)) {
+    accept_with(|| listener.accept(), take).await;
+}
+
+async fn accept_with<F>(accept: impl Fn() -> F, take: impl Fn(TcpStream, SocketAddr))
+where
+    F: Future<Output = io::Result<(TcpStream, SocketAddr)>>,
+{
     let mut accepted_in_turn = 0;
     loop {
-        match listener.accept().await {
+        match accept().await {
             Ok((stream, peer)) => take(stream, peer),
             Err(error) => {
                 tracing::warn!(%error, "a connection could not be accepted");
@@ -396,7 +420,7 @@ pub(crate) async fn accept_each(listener: &TcpListener, take: impl Fn(TcpStream,
 
 /// Configures a socket and registers its client. Returns `None` if the connection limit is reached.
 pub(crate) fn admit(thread: &Thread, stream: &TcpStream, peer: SocketAddr) -> Option<Registration> {
-    let local = stream.local_addr().ok()?;
+    let local = if peer == unix_socket::ADDRESS { peer } else { stream.local_addr().ok()? };
     // Errors are ignored: the connection works without these options, only more slowly.
     let _ = stream.set_nodelay(true);
     let keepalive_s = thread.limits().keepalive_s;

@@ -14,7 +14,6 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use names::{ALIASES, FIXED, WITHOUT_EFFECT};
 use parking_lot::Mutex;
-use ringmaster_engine::DATABASES;
 use ringmaster_ring::SyncMode;
 use ringmaster_runtime::env::boot_now;
 
@@ -267,9 +266,10 @@ fn fixed() -> impl Iterator<Item = (&'static str, &'static str, &'static str)> {
 /// The value of a fixed setting, if it depends on the member.
 fn member_value(name: &str, shared: &Shared, config: &ServeConfig) -> Option<String> {
     Some(match name {
+        "acl-pubsub-default" if shared.acl.grants_all_channels() => "allchannels".to_owned(),
         "bind" => config.bind.clone(),
         "cluster-enabled" => if config.cluster_mode { "yes" } else { "no" }.to_owned(),
-        "databases" => DATABASES.to_string(),
+        "databases" => shared.engine.database_count.load(Relaxed).to_string(),
         "dir" => std::env::current_dir().map(|dir| dir.display().to_string()).unwrap_or_default(),
         "enable-debug-command" => config.debug_command.name().to_owned(),
         "io-threads" => config.threads.to_string(),
@@ -277,6 +277,8 @@ fn member_value(name: &str, shared: &Shared, config: &ServeConfig) -> Option<Str
         "maxmemory-policy" => shared.engine.limits.eviction().name().to_owned(),
         FENCE if shared.pause.is_fenced.load(Relaxed) => FENCED.to_owned(),
         "port" => config.client_port.to_string(),
+        "unixsocket" => config.unix_socket.as_ref()?.path.display().to_string(),
+        "unixsocketperm" => format!("{:o}", config.unix_socket.as_ref()?.mode?),
         _ => return None,
     })
 }

@@ -41,8 +41,18 @@ pub struct ServeConfig {
     pub settings: Vec<(String, String)>,
     /// Whether this is a standalone server, whose clients may change what a cluster's resource decides.
     pub is_standalone: bool,
+    /// With it, a `client_port` of 0 means that no port is open.
+    pub unix_socket: Option<UnixSocket>,
     /// For tests: each connection that has a sidecar is moved after this many requests, and whenever it is idle.
     pub moves_after_requests: Option<u64>,
+}
+
+/// A Unix socket for RESP clients.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UnixSocket {
+    pub path: std::path::PathBuf,
+    /// Its permissions. Without them, the umask decides.
+    pub mode: Option<u32>,
 }
 
 impl Default for ServeConfig {
@@ -67,6 +77,7 @@ impl Default for ServeConfig {
             debug_command: DebugCommand::No,
             settings: Vec::new(),
             is_standalone: false,
+            unix_socket: None,
             moves_after_requests: None,
         }
     }

@@ -14,6 +14,7 @@ use super::info::Lines;
 use super::replication::configured_replicas;
 use super::{Call, RequestOutcome, Session};
 use crate::commands::diversion::Diversion;
+use crate::commands::gated::LOADING_STANDALONE;
 use crate::state::following::follows;
 use crate::state::thread::Thread;
 
@@ -51,6 +52,20 @@ impl Session {
     /// Whether the last write that this member executed for the client has survived, as the gate would say of its reply.
     pub(crate) fn fate_of_last_write(&self, thread: &Thread, now: Mono) -> Answer {
         self.last_write.map_or(Answer::Send, |(ticket, after)| thread.shared.gate.answer(&ticket, after, now))
+    }
+}
+
+impl Call<'_> {
+    /// What a read would get instead of its reply, while a standalone server loads its data. Health checks use PING.
+    pub(super) fn while_loading(&self) -> Option<Diversion> {
+        if !self.thread.config.is_standalone || self.session.request.in_transaction {
+            return None;
+        }
+        match self.shared().gate.may_execute(Access::Read, self.now) {
+            Admission::Refused if self.thread.rings.was_restoring() => Some(Diversion::Refuse(LOADING_STANDALONE)),
+            Admission::Park | Admission::Elsewhere => Some(Diversion::Park),
+            Admission::Yes | Admission::Refused => None,
+        }
     }
 }
 
