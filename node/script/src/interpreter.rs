@@ -143,6 +143,8 @@ pub struct Interpreter {
     globals: RegistryKey,
     /// The error handler, which converts a script's uncaught error to a table.
     describe: RegistryKey,
+    /// From `collector.lua`.
+    start_pacing: Function,
     env: Table,
     /// The compiled scripts with the memory that each takes, and the sum of that.
     compiled: RefCell<BTreeMap<ScriptId, (Rc<Script>, usize)>>,
@@ -191,7 +193,9 @@ impl Interpreter {
         let libraries = StdLib::TABLE | StdLib::STRING | StdLib::MATH | StdLib::OS;
         let lua = Lua::new_with(libraries, LuaOptions::new())?;
         lua.set_memory_limit(limits.memory_bytes_max)?;
-        lua.load(include_str!("collector.lua")).set_name("=collector").call::<()>(limits.memory_bytes_max >> 10)?;
+        let collector = lua.load(include_str!("collector.lua")).set_name("=collector");
+        let start_pacing: Function = collector.call(limits.memory_bytes_max >> 10)?;
+        start_pacing.call::<()>(())?;
         patterns::install(&lua)?;
         let mut reply_buf = ReplyBuf::default();
         reply_buf.limit(limits.memory_bytes_max);
@@ -218,13 +222,14 @@ impl Interpreter {
             describe: lua.create_registry_value(describe)?,
             load_library: lua.create_registry_value(load_library)?,
             lua,
+            start_pacing,
             env,
             compiled: RefCell::default(),
             compiled_bytes: Cell::new(0),
             library_env,
             libraries: RefCell::default(),
             state,
-            retained_bytes_max: Cell::new(RETAINED_BYTES),
+            retained_bytes_max: Cell::new(RETAINED_BYTES.min(limits.memory_bytes_max / 4)),
         })
     }
 
@@ -249,7 +254,8 @@ impl Interpreter {
     }
 
     fn collect(&self) {
-        // Collection fails only if a finaliser does, and scripts have none.
+        // Both fail only without memory for the pacing, which the next call starts again.
+        drop(self.start_pacing.call::<()>(()));
         drop(self.lua.gc_collect());
         let live_bytes = self.lua.used_memory();
         let room_bytes = self.state.memory_bytes_max.saturating_sub(live_bytes);

@@ -1,3 +1,4 @@
+use mlua::state::{GcIncParams, GcMode};
 use ringmaster_engine::script_id;
 
 use super::*;
@@ -132,8 +133,7 @@ fn a_weak_table_that_shrinks_while_it_is_written_gives_a_complete_reply() {
         for len in (1_000..=8_000).step_by(1_000) {
             // The long strings leave a garbage collector that works in steps with work to do when the script returns.
             let body = format!(
-                "collectgarbage('setstepmul', 200)
-                local weak, strong = setmetatable({{}}, {{__mode = 'k'}}), {{}}
+                "local weak, strong = setmetatable({{}}, {{__mode = 'k'}}), {{}}
                 for n = 1, {len} do strong[n] = {{}} weak[strong[n]] = 1 end
                 local reply, text = {{{tag} = weak}}, string.rep('x', 1e5)
                 strong = nil
@@ -141,7 +141,9 @@ fn a_weak_table_that_shrinks_while_it_is_written_gives_a_complete_reply() {
                 text = text .. text .. text .. text
                 return reply"
             );
-            let reply = run_in(&interpreter(), &body, &[], Protocol::Resp3);
+            let interpreter = interpreter();
+            interpreter.lua.gc_set_mode(GcMode::Incremental(GcIncParams::default().step_multiplier(200)));
+            let reply = run_in(&interpreter, &body, &[], Protocol::Resp3);
             let announced: usize = reply.lines().next().unwrap()[1..].parse().unwrap();
             assert_eq!(reply.lines().count(), 1 + announced * lines_per_pair, "{tag} of {len}");
             has_shrunk |= reply.ends_with("_\r\n");
