@@ -133,8 +133,7 @@ impl RedisSettings {
             }
             "databases" | "cluster-databases" => {
                 let count = one()?.parse().ok().filter(|count| (1..=DATABASES).contains(count));
-                let count =
-                    count.with_context(|| format!("it must be 1 to {DATABASES}: there are no more databases"))?;
+                let count = count.with_context(|| format!("it must be 1 to {DATABASES}"))?;
                 self.database_count = if name == "databases" { Some(count) } else { self.database_count };
             }
             "acl-pubsub-default" => {

@@ -2,14 +2,15 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use ringmaster_cluster::control::Control;
 use ringmaster_cluster::peer::ProposalOutcome;
 use ringmaster_ring::{
-    Command, DiskClaim, Formation, FoundingMember, Generation, Holder, MemberId, Placement, Position, Presence,
-    RecoveryOutlook, Rejection, Ring, Settings, ShardChange, SlotRange, StorageCause,
+    Command, DATABASES, Database, DiskClaim, Formation, FoundingMember, Generation, Holder, MemberId, Placement,
+    Position, Presence, RecoveryOutlook, Rejection, Ring, Settings, ShardChange, SlotRange, StorageCause,
 };
 use ringmaster_runtime::env::RealEnv;
 use ringmaster_runtime::jobs::backup::PieceId;
@@ -41,6 +42,12 @@ pub(crate) async fn start(
         tracing::warn!(
             "the server is empty, but its folder has files of Redis. To load them, delete the folder `standalone`, and check `appendonly`"
         );
+    }
+    let engine = control.driver().engine();
+    for number in engine.database_count.load(Relaxed)..DATABASES {
+        if engine.dbsize(Database::from_byte(number)) > 0 {
+            bail!("database {number} has keys, which no client could select: raise `databases`, or empty it first");
+        }
     }
     if !reporter.requires_authentication() {
         tracing::warn!("there is no password: anyone who reaches the port can read and change all data");

@@ -235,6 +235,7 @@ fn paths_begin_at_dir_and_an_include_may_have_wildcards() {
     ];
     let redis = AsRedis::start(&["redis-server", "redis.conf"], &files);
     assert_eq!(redis.cli("config get acl-pubsub-default databases"), "acl-pubsub-default allchannels databases 2");
+    assert!(redis.cli("swapdb 0 2").contains("DB index is out of range"));
     assert_eq!(["select 1", "select 2"].map(|words| redis.cli(words)), ["OK", "ERR DB index is out of range"]);
     assert_eq!(redis.cli("acl setuser eve on >pw (+publish)"), "OK");
     let may_publish = |user| redis.cli(&format!("--user {user} -a pw publish news x")) == "0";

@@ -1,6 +1,6 @@
 //! Moving keys between databases.
 
-use ringmaster_ring::DATABASES;
+use std::sync::atomic::Ordering;
 
 use super::{CommandError, CommandResult};
 use crate::engine::Txn;
@@ -35,7 +35,8 @@ pub(crate) fn swapdb(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) ->
     let number = |text, error| parse_int(text).and_then(|db| i32::try_from(db).ok()).ok_or(CommandError::Other(error));
     let first = number(first, "ERR invalid first DB index")?;
     let second = number(second, "ERR invalid second DB index")?;
-    let database = |db| u8::try_from(db).ok().filter(|db| *db < DATABASES).ok_or(OUT_OF_RANGE);
+    let count = txn.engine.database_count.load(Ordering::Relaxed);
+    let database = |db| u8::try_from(db).ok().filter(|db| *db < count).ok_or(OUT_OF_RANGE);
     let first = database(first)?;
     let second = database(second)?;
     if first != second {

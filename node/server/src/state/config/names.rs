@@ -147,7 +147,7 @@ pub(super) const FIXED: &[(&str, &str)] = &[
     ("change the Secret that auth.passwordSecret of the CacheCluster names", "protected-mode=no requirepass="),
     ("change consistency.minInSync of the CacheCluster instead", "min-replicas-to-write=0"),
     ("change consistency.copyLagMs of the CacheCluster instead", "min-replicas-max-lag=10"),
-    ("users hear only the channels that their rules name", "acl-pubsub-default=resetchannels"),
+    ("give each user its channels, or set it in a standalone server's file", "acl-pubsub-default=resetchannels"),
     ("texts are compared byte by byte", "locale-collate="),
 ];
 

@@ -9,13 +9,13 @@ pub(super) struct EarlySettings<'a> {
     thread: &'a Thread,
     /// The index of the command that has turned keyspace notifications on.
     events_from: Option<usize>,
-    /// If `maxmemory` has changed: its value before the transaction, and after it.
-    memory_limits: Option<[u64; 2]>,
+    /// `maxmemory` before the transaction, if that has changed it.
+    former_limit: Option<u64>,
 }
 
 impl<'a> EarlySettings<'a> {
     pub(super) fn new(thread: &'a Thread) -> Self {
-        Self { thread, events_from: None, memory_limits: None }
+        Self { thread, events_from: None, former_limit: None }
     }
 
     /// Runs the command at `index`, and records what it has changed.
@@ -30,9 +30,8 @@ impl<'a> EarlySettings<'a> {
         if !had_events && shared.notifications.are_on() {
             self.events_from = Some(index);
         }
-        let new_limit = shared.engine.limits.maxmemory_bytes();
-        if new_limit != limit && self.thread.config.is_standalone {
-            self.memory_limits = Some([self.memory_limits.map_or(limit, |[first, _]| first), new_limit]);
+        if shared.engine.limits.maxmemory_bytes() != limit && self.thread.config.is_standalone {
+            self.former_limit.get_or_insert(limit);
         }
     }
 
@@ -42,10 +41,14 @@ impl<'a> EarlySettings<'a> {
 
     /// Restores the former `maxmemory` until [`Self::release`]. As in Valkey, it decides whether the transaction runs.
     pub(super) fn hold_back(&self) {
-        self.memory_limits.iter().for_each(|[before, _]| self.thread.shared.engine.limits.set_memory_limit(*before));
+        self.former_limit.iter().for_each(|limit| self.thread.shared.engine.limits.set_memory_limit(*limit));
     }
 
+    /// Applies the newest `maxmemory`, which another client may have set meanwhile.
     pub(super) fn release(&self) {
-        self.memory_limits.iter().for_each(|[_, after]| self.thread.shared.engine.limits.set_memory_limit(*after));
+        if self.former_limit.is_some() {
+            let shared = &self.thread.shared;
+            shared.memory_max_of_clients.lock().iter().for_each(|limit| shared.engine.limits.set_memory_limit(*limit));
+        }
     }
 }
