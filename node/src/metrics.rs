@@ -17,6 +17,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 use ringmaster_cluster::CheckCounters;
+use ringmaster_engine::BucketCounts;
 use ringmaster_ring::{CompressionUse, HitCurve, StorageCause};
 use ringmaster_runtime::stats::{CommandTotals, Sample, SampleValue, TimeHistogram};
 
@@ -78,6 +79,7 @@ pub(crate) struct LabelledMetrics {
     pub(crate) storage_problem: Option<StorageCause>,
     pub(crate) hit_curves: BTreeMap<String, HitCurve>,
     pub(crate) compression: BTreeMap<String, CompressionUse>,
+    pub(crate) buckets: BTreeMap<String, BucketCounts>,
 }
 
 /// How many clients are connected.
@@ -110,6 +112,15 @@ const COMPRESSION_METRICS: [CompressionMetric; 5] = [
     ("compression_dictionary_bytes", "Memory of the compression dictionaries", |used| used.dictionary_bytes),
 ];
 
+/// Like [`CommandMetric`], for a bucket.
+type BucketMetric = (&'static str, &'static str, fn(&BucketCounts) -> u64);
+
+const BUCKET_GAUGES: [BucketMetric; 3] = [
+    ("bucket_keys", "Keys, by bucket", |bucket| bucket.used.keys),
+    ("bucket_used_bytes", "Memory of a bucket's data", |bucket| bucket.used.bytes),
+    ("bucket_max_bytes", "This shard's share of a bucket's quota", |bucket| bucket.bytes_max),
+];
+
 impl Collector for LabelledMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), Error> {
         let labels = [("version", env!("CARGO_PKG_VERSION")), ("policy", self.policy)];
@@ -130,6 +141,7 @@ impl Collector for LabelledMetrics {
             problem.encode_family(&[("cause", format!("{cause:?}"))])?.encode_gauge(&1_i64)?;
         }
         encode_hit_curves(&mut encoder, &self.hit_curves)?;
+        encode_buckets(&mut encoder, &self.buckets)?;
         for (name, help, value) in COMPRESSION_METRICS {
             let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
             for (bucket, used) in &self.compression {
@@ -157,6 +169,33 @@ impl Collector for LabelledMetrics {
             .encode_descriptor("command_latency_seconds", help, None, MetricType::Histogram)?
             .encode_histogram::<NoLabelSet>(seconds(ns), count, &buckets, None)
     }
+}
+
+fn encode_buckets(encoder: &mut DescriptorEncoder<'_>, buckets: &BTreeMap<String, BucketCounts>) -> Result<(), Error> {
+    if buckets.is_empty() {
+        return Ok(());
+    }
+    for (name, help, value) in BUCKET_GAUGES {
+        let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
+        for (bucket, counts) in buckets {
+            family.encode_family(&[("bucket", bucket.as_str())])?.encode_gauge(&(value(counts) as f64))?;
+        }
+    }
+    let help = "Keys that a bucket has evicted";
+    let mut evicted = encoder.encode_descriptor("bucket_evicted_keys", help, None, MetricType::Counter)?;
+    for (bucket, counts) in buckets {
+        let labels = [("bucket", bucket.as_str())];
+        evicted.encode_family(&labels)?.encode_counter::<NoLabelSet, u64, f64>(&counts.evictions, None)?;
+    }
+    let help = "Requests that a bucket has refused, by the limit that they exceeded";
+    let mut refused = encoder.encode_descriptor("bucket_refusals", help, None, MetricType::Counter)?;
+    for (bucket, counts) in buckets {
+        for (limit, count) in ["memory", "rate"].into_iter().zip(&counts.refusals) {
+            let labels = [("bucket", bucket.as_str()), ("limit", limit)];
+            refused.encode_family(&labels)?.encode_counter::<NoLabelSet, u64, f64>(count, None)?;
+        }
+    }
+    Ok(())
 }
 
 /// Exports rates because, unlike ratios, they can be summed over members.
@@ -215,12 +254,14 @@ mod tests {
                 storage_problem: None,
                 hit_curves: [("shop".into(), curve(Some([0.25, 0.75, 1.0]))), ("quiet".into(), curve(None))].into(),
                 compression: [("shop".into(), CompressionUse { plain_bytes: 9, ..CompressionUse::default() })].into(),
+                buckets: [("shop".into(), BucketCounts { refusals: [1, 2], ..BucketCounts::default() })].into(),
             },
         );
         for line in [
             &format!("ringmaster_info{{version=\"{}\",policy=\"noeviction\"}} 1", env!("CARGO_PKG_VERSION")),
             "ringmaster_clients{tls=\"true\"} 4.0",
             "ringmaster_compressed_plain_bytes{bucket=\"shop\"} 9.0",
+            "ringmaster_bucket_refusals_total{bucket=\"shop\",limit=\"rate\"} 2",
             "ringmaster_command_calls_total{command=\"get\"} 7.0",
             "ringmaster_command_failures_total{command=\"set\"} 3.0",
             "ringmaster_command_seconds_total{command=\"get\"} 2.5",

@@ -151,13 +151,18 @@ impl Reporter {
             samples.push(counter("peer_plain_connections", "Connections with other members opened without TLS", plain));
         }
         let over_tls = self.clients.clients_over_tls();
+        let ring = self.ring();
+        let buckets = ring.iter().flat_map(|ring| &ring.buckets.buckets);
+        let buckets =
+            buckets.filter_map(|(name, bucket)| Some((name.clone(), self.engine().bucket_counts(bucket.db)?)));
         let labelled = LabelledMetrics {
             policy: self.engine().limits.eviction().name(),
             commands: self.clients.commands(),
             storage_problem: status.storage.and_then(|storage| storage.problem).map(|problem| problem.cause),
             clients: ClientCounts { plain: status.clients.saturating_sub(over_tls.unwrap_or(0)), over_tls },
             hit_curves: status.hit_curves,
-            compression: crate::compressor::by_name(&status.compression, self.ring().as_deref()),
+            compression: crate::compressor::by_name(&status.compression, ring.as_deref()),
+            buckets: buckets.collect(),
         };
         metrics::text(samples, self.driver().check_counters(), labelled)
     }

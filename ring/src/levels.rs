@@ -102,7 +102,7 @@ pub enum Feature {
     StaleCopies,
     /// Members enforce the setting [`DENIED_COMMANDS`](crate::DENIED_COMMANDS).
     DeniedCommands,
-    /// On a pooled connection, a member names the client of a request that may be logged: `NEXTCLIENT`.
+    /// On a pooled connection, a member names the client of a request that may be slow or logged: `NEXTCLIENT`.
     NamedClients,
     /// The ring remembers which slots have left each shard: [`Shard::former_slots`](crate::Shard::former_slots).
     FormerSlots,

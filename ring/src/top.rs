@@ -1,9 +1,13 @@
-//! The request and the response of a member's `POST /v1/top`: its busiest and largest keys, slots and buckets.
+//! The request and the response of a member's `POST /v1/top`: its busiest and largest keys, slots and buckets, and
+//! who uses its memory and time.
+
+mod sample;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::ops::AddAssign;
 
+pub use sample::Sample;
 use serde::{Deserialize, Serialize};
 
 use crate::{BucketUse, CompressionEstimate, Database, Slot};
@@ -40,6 +44,54 @@ pub struct TopReport {
     pub unsearched_keys: u64,
     /// For the keys outside buckets (number 0), and for the largest buckets.
     pub compression: BTreeMap<u8, CompressionEstimate>,
+    /// Samples of the keys that are stored, missed and evicted, each with the usage of all keys that it stands for.
+    pub sampled_keys: Vec<(ReportedKey, Usage)>,
+    /// Estimated from a sample of requests.
+    pub calls: Vec<(Call, Work)>,
+}
+
+/// What a group of keys holds, and what happens to it per second.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Usage {
+    pub keys: f64,
+    pub keys_without_ttl: f64,
+    pub bytes: f64,
+    pub misses: f64,
+    pub evictions: f64,
+}
+
+impl AddAssign for Usage {
+    fn add_assign(&mut self, Self { keys, keys_without_ttl, bytes, misses, evictions }: Self) {
+        self.keys += keys;
+        self.keys_without_ttl += keys_without_ttl;
+        self.bytes += bytes;
+        self.misses += misses;
+        self.evictions += evictions;
+    }
+}
+
+/// A command, and who sends it. The texts are [printable].
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Call {
+    pub user: String,
+    /// The client's name, or its host if it has none.
+    pub client: String,
+    pub command: String,
+}
+
+/// Requests and the time that they take, per second in a report.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Work {
+    pub requests: f64,
+    pub seconds: f64,
+}
+
+impl AddAssign for Work {
+    fn add_assign(&mut self, Self { requests, seconds }: Self) {
+        self.requests += requests;
+        self.seconds += seconds;
+    }
 }
 
 /// Traffic, per second in a report. A command counts as one operation for each key that it names.
@@ -63,25 +115,29 @@ impl AddAssign for Load {
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ReportedKey {
-    /// Printable ASCII: other bytes are escaped, and the middle of a long name is left out.
+    /// Made [printable].
     pub name: String,
     pub db: Database,
     pub slot: Slot,
 }
 
 impl ReportedKey {
-    const HEAD_BYTES: usize = 160;
-    const TAIL_BYTES: usize = 40;
-
     #[must_use]
     pub fn new(db: Database, slot: Slot, name: &[u8]) -> Self {
-        let name = match (name.first_chunk::<{ Self::HEAD_BYTES }>(), name.last_chunk::<{ Self::TAIL_BYTES }>()) {
-            (Some(head), Some(tail)) if name.len() > head.len() + tail.len() => {
-                format!("{}...{}", head.escape_ascii(), tail.escape_ascii())
-            }
-            _ => name.escape_ascii().to_string(),
-        };
-        Self { name, db, slot }
+        Self { name: printable(name), db, slot }
+    }
+}
+
+/// A name as printable ASCII: other bytes are escaped, and the middle of a long name is left out.
+#[must_use]
+pub fn printable(name: &[u8]) -> String {
+    const HEAD_BYTES: usize = 160;
+    const TAIL_BYTES: usize = 40;
+    match (name.first_chunk::<HEAD_BYTES>(), name.last_chunk::<TAIL_BYTES>()) {
+        (Some(head), Some(tail)) if name.len() > head.len() + tail.len() => {
+            format!("{}...{}", head.escape_ascii(), tail.escape_ascii())
+        }
+        _ => name.escape_ascii().to_string(),
     }
 }
 
@@ -110,6 +166,8 @@ impl TopReport {
         self.hot_slots.extend(other.hot_slots);
         self.big_keys.extend(other.big_keys);
         self.big_slots.extend(other.big_slots);
+        self.sampled_keys.extend(other.sampled_keys);
+        self.calls.extend(other.calls);
         self.keys = self.keys.saturating_add(other.keys);
         self.unsearched_keys = self.unsearched_keys.saturating_add(other.unsearched_keys);
         for (bucket, load) in other.bucket_loads {
@@ -124,8 +182,9 @@ impl TopReport {
         }
     }
 
-    /// Sorts each list in descending order, and keeps its first `count` rows.
+    /// Sorts the lists of keys and slots in descending order, and keeps their first `count` rows.
     pub fn rank(&mut self, count: usize) {
+        self.calls = sums(self.calls.drain(..));
         rank_by_load(&mut self.hot_keys, count);
         rank_by_load(&mut self.hot_slots, count);
         self.big_keys.sort_by_key(|key| Reverse(key.bytes));
@@ -137,13 +196,16 @@ impl TopReport {
 
 /// Keeps the `count` busiest rows. Rows of the same key or slot are added up first, because replicas serve reads too.
 fn rank_by_load<T: Ord>(rows: &mut Vec<(T, Load)>, count: usize) {
-    let mut sums = BTreeMap::<T, Load>::new();
-    for (subject, load) in rows.drain(..) {
-        *sums.entry(subject).or_default() += load;
-    }
-    rows.extend(sums);
+    *rows = sums(rows.drain(..));
     rows.sort_by(|(_, one), (_, other)| other.operations.total_cmp(&one.operations));
     rows.truncate(count);
+}
+
+/// Adds up the rows that have the same subject.
+pub fn sums<T: Ord, V: AddAssign + Default>(rows: impl Iterator<Item = (T, V)>) -> Vec<(T, V)> {
+    let mut sums = BTreeMap::<T, V>::new();
+    rows.for_each(|(subject, value)| *sums.entry(subject).or_default() += value);
+    sums.into_iter().collect()
 }
 
 #[cfg(test)]

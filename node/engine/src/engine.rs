@@ -32,6 +32,7 @@ mod lane_locks;
 mod lanes;
 mod long_record;
 mod lookups;
+mod lost_keys;
 mod maintenance;
 mod memory_limits;
 mod named;
@@ -75,7 +76,7 @@ use crate::time::UnixMs;
 
 pub(crate) use blocking::WaitSpec;
 pub use blocking::{AwaitedKeys, BlockingOutcome, Waiter, WaiterReply};
-pub use buckets::{BucketLimits, BucketStates};
+pub use buckets::{BucketCounts, BucketLimits, BucketStates, Refusal};
 pub(crate) use cas::ItemKind;
 pub use check::{CheckCursor, Comparison, Probe};
 use cold_load::ColdStubs;
@@ -92,6 +93,7 @@ pub use inspect::Fingerprint;
 pub(crate) use lane_locks::LaneGuard;
 pub use lane_locks::LaneLocks;
 use lanes::{Lanes, LockedLanes};
+pub use lost_keys::{LostKeys, LostKeysSample};
 pub use maintenance::ExpiryCycle;
 pub use memory_limits::MemoryLimits;
 pub use named::Named;
@@ -221,6 +223,7 @@ pub struct Engine {
     /// The latest time that a caller passed to the engine. Replicas use it: see [`Engine::set_now`].
     now_ms: AtomicU64,
     pub hit_curves: HitCurves,
+    pub lost_keys: LostKeys,
     pub script_caches: ScriptCaches,
     pub libraries: Libraries,
     /// How many databases clients may select. Only a standalone server can have fewer than [`DATABASES`].
@@ -278,6 +281,7 @@ impl Engine {
             lanes: LaneLocks::new(lanes),
             now_ms: AtomicU64::new(0),
             hit_curves: HitCurves::default(),
+            lost_keys: LostKeys::default(),
             script_caches: ScriptCaches::default(),
             libraries: Libraries::default(),
             database_count: AtomicU8::new(DATABASES),

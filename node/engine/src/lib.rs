@@ -50,6 +50,7 @@ pub use engine::{
     QueuedScriptFn, RefillCounts, ScriptCall, ScriptFn, ScriptTxn, SessionFn, SuspendFn, TransactionHooks, TxnCommand,
     Waiter, WaiterReply, Watch,
 };
+pub use engine::{BucketCounts, Fingerprint, KeySize, LostKeys, LostKeysSample, Refusal, SlotSize};
 pub use engine::{
     BucketStates, ChangeNotifier, DiskTier, ExpiryCycle, HitCurves, Imports, LaneLocks, MemoryLimits, MemoryUse,
     Refills, RemovalCounts, ScriptCaches, Work,
@@ -57,7 +58,6 @@ pub use engine::{
 pub use engine::{CheckCursor, Comparison, Probe};
 pub use engine::{ColdStore, Fetch, Fetches, OffloadBatch, ReadAhead, TierConfig, TierCounts, UnreadableValue};
 pub use engine::{Compression, Compressor};
-pub use engine::{Fingerprint, KeySize, SlotSize};
 pub use engine::{FollowError, FollowPiece, FollowSteps, SourcePosition, SourceProgress, SourceState};
 #[cfg(debug_assertions)]
 pub use invariant::BrokenInvariant;

@@ -40,7 +40,9 @@ pub(super) async fn top(
     }
     let busy = || (StatusCode::TOO_MANY_REQUESTS, "other measurements are running: try again later").into_response();
     let sample = http.reporter.server().sample_traffic().ok_or_else(busy)?;
-    let deadline = Instant::now() + Duration::from_secs(seconds.into());
+    let lost_keys = http.reporter.engine().lost_keys.sample();
+    let began = Instant::now();
+    let deadline = began + Duration::from_secs(seconds.into());
     let mut report = TopReport::default();
     if with_sizes {
         // The channel closes when the caller disconnects.
@@ -54,6 +56,7 @@ pub(super) async fn top(
         report = http.blocking(measure).await?;
     }
     tokio::time::sleep_until(deadline.into()).await;
+    report.sampled_keys.extend(lost_keys.finish(began.elapsed().as_secs_f64()));
     report.merge(sample.finish());
     report.rank(count.into());
     Ok(Json(report))

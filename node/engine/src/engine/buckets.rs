@@ -71,6 +71,25 @@ struct BucketState {
     /// Counts the CAS values generated for this bucket.
     cas_count: AtomicU64,
     memcached: Counters,
+    /// By [`Refusal`].
+    refusals: [AtomicU64; 2],
+}
+
+/// The limit of a bucket for which a request was refused.
+#[derive(Clone, Copy, Debug)]
+pub enum Refusal {
+    Memory,
+    Rate,
+}
+
+/// A bucket's metrics at one member.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct BucketCounts {
+    pub used: BucketUse,
+    pub bytes_max: u64,
+    pub evictions: u64,
+    /// By [`Refusal`].
+    pub refusals: [u64; 2],
 }
 
 impl Default for BucketStates {
@@ -134,6 +153,12 @@ impl BucketStates {
         self.memcached(db).increment(counter, key_hash);
     }
 
+    pub fn count_refusal(&self, db: Database, refusal: Refusal) {
+        if let Some(count) = self.get(db).and_then(|limits| limits.refusals.get(refusal as usize)) {
+            count.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
     fn former_bytes_max(&self, db: Database) -> u64 {
         self.get(db).map_or(0, |limits| limits.former_bytes_max.load(Ordering::Relaxed))
     }
@@ -158,6 +183,7 @@ impl Engine {
             if before == 0 && BUCKET_DATABASES.contains(&db) {
                 // A deleted bucket may have had this number.
                 limits.memcached.reset();
+                limits.refusals.iter().for_each(|count| count.store(0, Ordering::Relaxed));
                 limits.victims.reset();
                 self.hit_curves.reset(Database::from_byte(db));
             }
@@ -176,6 +202,18 @@ impl Engine {
     pub fn bucket_use(&self, bucket: u8) -> BucketUse {
         let db = Database::from_byte(bucket);
         BucketUse { keys: self.shared.tallies.keys(db), bytes: self.shared.tallies.bytes(db) }
+    }
+
+    /// `None` if the bucket does not exist, or has all of its keys on another shard.
+    pub fn bucket_counts(&self, bucket: u8) -> Option<BucketCounts> {
+        let db = self.buckets.all().find(|db| db.bucket() == Some(bucket))?;
+        let limits = self.buckets.get(db).filter(|_| db.slot().is_none_or(|slot| self.slots.is_own(slot)))?;
+        Some(BucketCounts {
+            used: self.bucket_use(bucket),
+            bytes_max: self.scale_to_member(db, read_limit(&limits.bytes_max)?) as u64,
+            evictions: limits.memcached.totals().nth(Counter::Evictions as usize)?.1,
+            refusals: limits.refusals.each_ref().map(|count| count.load(Ordering::Relaxed)),
+        })
     }
 
     /// The usage of every bucket that has keys.

@@ -23,6 +23,7 @@ pub struct KeySize<'a> {
     pub bytes: u64,
     /// `None` for a string, and for a value in the disk tier.
     pub elements: Option<u64>,
+    pub has_ttl: bool,
 }
 
 impl Engine {
@@ -64,5 +65,6 @@ fn size_of_key(entry: &Entry) -> KeySize<'_> {
         kind: value.kind().name(),
         bytes: (entry.bytes() + entry.cold().map_or(0, |cold| cold.saved_bytes())) as u64,
         elements: elements.map(|elements| elements as u64),
+        has_ttl: entry.expires_at().is_some(),
     }
 }

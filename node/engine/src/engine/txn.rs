@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use ringmaster_ring::{Database, Seq, Slot};
 
 use super::lookups::LookupCounter;
+use super::lost_keys::Loss;
 use super::observe::Unreported;
 use super::savepoint::Savepoint;
 use super::work::Growth;
@@ -667,8 +668,11 @@ impl Engine {
         is_standalone: bool,
     ) {
         self.hit_curves.record_lookup(key, found, now);
-        if found.is_none() && self.notifier.is_on() {
-            unreported.push_miss(key, command, is_standalone);
+        if found.is_none() {
+            self.lost_keys.record(Loss::Miss, key);
+            if self.notifier.is_on() {
+                unreported.push_miss(key, command, is_standalone);
+            }
         }
     }
 }

@@ -8,6 +8,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use ringmaster_ring::Database;
 
+use super::lost_keys::Loss;
 use super::sampler::{SAMPLE_KEYS, Sampler};
 use super::{Cause, Engine, LaneGuard, Txn};
 use crate::keyspace::{
@@ -179,6 +180,7 @@ impl Engine {
             Some(false) => {
                 self.delete_keys(permit, lane, [*key], Cause::Evicted, now);
                 self.buckets.count_for_memcached(key.db, Counter::Evictions, key.hash);
+                self.lost_keys.record(Loss::Eviction, key);
             }
         }
         EvictOutcome::Removed

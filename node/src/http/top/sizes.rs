@@ -1,4 +1,4 @@
-//! Finds a member's largest slots and keys, using a quarter of one thread's time.
+//! Finds a member's largest slots and keys, and samples all keys, using a quarter of one thread's time.
 //!
 //! The largest slots are searched first. A very large key makes its slot one of the largest, so it is found even if
 //! there is no time to search all keys.
@@ -9,13 +9,14 @@ use std::time::{Duration, Instant};
 
 use ringmaster_engine::{Engine, KeySize, LaneBusy, UnixMs};
 use ringmaster_ring::Slot;
-use ringmaster_ring::top::{BigKey, BigSlot, ReportedKey, TopReport};
+use ringmaster_ring::top::{BigKey, BigSlot, ReportedKey, Sample, TopReport, Usage};
 use ringmaster_runtime::env::wall_now_ms;
 
 /// How many keys are read each time a lane is locked.
 const KEYS_PER_STEP: usize = 256;
 /// At least this many keys are searched, however slow the machine is.
 const KEYS_MIN: u64 = 10_000;
+const SAMPLE_KEYS: usize = 1_024;
 const WORK_SLICE: Duration = Duration::from_micros(500);
 const PAUSE: Duration = Duration::from_micros(1_500);
 
@@ -28,29 +29,48 @@ pub(super) fn measure(engine: &Engine, count: usize, is_over: impl Fn() -> bool)
     let mut big_slots: Vec<BigSlot> = Slot::all().filter_map(size_of).collect();
     big_slots.sort_by_key(|slot| Reverse(slot.bytes));
     let now = UnixMs(wall_now_ms());
+    let keys: u64 = big_slots.iter().map(|slot| slot.keys).sum();
+    let mean_bytes = big_slots.iter().map(|slot| slot.bytes).sum::<u64>() / keys.max(1);
     let mut big_keys = Vec::new();
+    let mut sample = Sample::new(SAMPLE_KEYS);
+    let mut visit = |key: KeySize<'_>| {
+        keep_largest(&mut big_keys, count, key);
+        // Half of the sample is drawn by size and half by number, so that both are estimated well.
+        sample.offer((key.bytes + mean_bytes) as f64, || (reported(key), key.bytes, key.has_ttl));
+    };
     let mut searched = 0;
     for &BigSlot { slot, keys, .. } in &big_slots {
         let mut next = Some(0);
         let end = searched + keys;
         while let Some(from) = next.filter(|_| searched < KEYS_MIN || !(pacer.is_over)()) {
-            let read = || {
-                engine.lanes.key_sizes((slot, from), KEYS_PER_STEP, now, |key| keep_largest(&mut big_keys, count, key))
-            };
+            let read = || engine.lanes.key_sizes((slot, from), KEYS_PER_STEP, now, &mut visit);
             let Some(rest) = pacer.step(read) else { break };
             (next, searched) = (rest, rest.map_or(end, |_| end.min(searched + KEYS_PER_STEP as u64)));
         }
     }
-    let keys = big_slots.iter().map(|slot| slot.keys).sum();
-    let bucket_sizes = engine.bucket_uses();
-    TopReport { big_keys, big_slots, bucket_sizes, keys, unsearched_keys: keys - searched, ..TopReport::default() }
+    let usage = |((key, bytes, has_ttl), keys): ((ReportedKey, u64, bool), f64)| {
+        let keys_without_ttl = if has_ttl { 0.0 } else { keys };
+        (key, Usage { keys, keys_without_ttl, bytes: bytes as f64 * keys, ..Usage::default() })
+    };
+    TopReport {
+        big_keys,
+        big_slots,
+        bucket_sizes: engine.bucket_uses(),
+        keys,
+        unsearched_keys: keys - searched,
+        sampled_keys: sample.drain().map(usage).collect(),
+        ..TopReport::default()
+    }
 }
 
-fn keep_largest(largest: &mut Vec<BigKey>, count: usize, KeySize { db, name, kind, bytes, elements }: KeySize<'_>) {
+fn reported(KeySize { db, name, .. }: KeySize<'_>) -> ReportedKey {
+    ReportedKey::new(db, db.slot_of(name), name)
+}
+
+fn keep_largest(largest: &mut Vec<BigKey>, count: usize, key @ KeySize { kind, bytes, elements, .. }: KeySize<'_>) {
     let rank = largest.partition_point(|other| other.bytes >= bytes);
     if rank < count {
-        let key = ReportedKey::new(db, db.slot_of(name), name);
-        largest.insert(rank, BigKey { key, kind: kind.to_owned(), bytes, elements });
+        largest.insert(rank, BigKey { key: reported(key), kind: kind.to_owned(), bytes, elements });
         largest.truncate(count);
     }
 }
