@@ -24,6 +24,7 @@ mod handover_forwarding;
 mod harness;
 mod http_api;
 mod limits;
+mod long_requests;
 mod memcached;
 mod memcached_binary;
 mod memcached_listing;

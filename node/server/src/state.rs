@@ -15,6 +15,8 @@ pub(crate) mod handovers;
 pub(crate) mod last_call;
 pub(crate) mod latency;
 pub(crate) mod limits;
+mod log_budget;
+pub(crate) mod long_requests;
 pub(crate) mod longest;
 pub(crate) mod mail;
 pub(crate) mod monitors;
@@ -30,6 +32,8 @@ pub(crate) mod retirement;
 pub(crate) mod ring_config;
 pub(crate) mod samples;
 pub(crate) mod scripts;
+pub(crate) mod sender;
+mod slow_commands;
 pub(crate) mod stats;
 pub(crate) mod thread;
 pub(crate) mod tls;
@@ -54,6 +58,7 @@ use config::StoredSettings;
 use handovers::Handovers;
 use latency::LatencyMonitor;
 use limits::{ClientLimits, Limits};
+use long_requests::LongRequests;
 use monitors::Monitors;
 use notifications::Notifications;
 use outbox::Outbox;
@@ -72,6 +77,7 @@ use ringmaster_runtime::env::boot_now;
 use ringmaster_runtime::peer::Secrets;
 pub(crate) use ringmaster_script::REDIS_VERSION;
 use scripts::Scripts;
+use slow_commands::SlowCommands;
 use stats::{MemoryStats, Rates, Stats};
 use tls::Tls;
 use tokio::sync::watch;
@@ -103,6 +109,8 @@ pub struct Shared {
     /// The users, which may be changed while clients are served.
     pub acl: Acl,
     pub audit: AuditLog,
+    pub(crate) slow_commands: SlowCommands,
+    pub(crate) long_requests: LongRequests,
     pub(crate) registry: Arc<Registry>,
     pub(crate) pubsub: Arc<PubSub>,
     pub(crate) scripts: Scripts,
@@ -154,6 +162,8 @@ impl Shared {
             hub: WakeHub::default(),
             acl: Acl::default(),
             audit: AuditLog::default(),
+            slow_commands: SlowCommands::default(),
+            long_requests: LongRequests::default(),
             registry: Arc::default(),
             pubsub: Arc::default(),
             scripts: Scripts::default(),

@@ -1,4 +1,4 @@
-//! Tests that a flush is attributed to its real client, whichever way it takes. `standalone` tests the log's lines.
+//! Tests that a flush or a slow command is attributed to its real client, whichever way it takes. `standalone` tests the log's lines.
 
 use std::net::{SocketAddr, TcpStream};
 
@@ -55,6 +55,22 @@ fn a_flush_through_a_replica_names_its_client() {
 }
 
 #[test]
+fn the_slow_log_names_the_client_of_a_replica_and_never_another() {
+    let cluster = InProcessCluster::new("audit-slow", ONE_SERVER);
+    for member in &cluster.members[..2] {
+        let mut admin = Client::connect(member.port());
+        assert_eq!(ask_all(&mut admin, "CONFIG SET slowlog-log-slower-than 0|SLOWLOG RESET"), "OK|OK");
+        let mut named = connect(member.port());
+        assert_eq!(ask_all(&mut named, "CLIENT SETNAME billing|DEL first"), "OK|0");
+        assert_eq!(admin.ask("SET second 1"), "OK");
+        let log = admin.ask("SLOWLOG GET 100");
+        let after = |key: &str| log.split_once(key).unwrap().1.split(']').nth(1).unwrap().to_owned();
+        assert!(after("first").contains("127.0.0.7") && after("first").contains("billing"), "{log}");
+        assert!(after("second").contains("127.0.0.1") && !after("second").contains("billing"), "{log}");
+    }
+}
+
+#[test]
 fn each_shard_names_the_client_of_the_proxy_port_of_memcached_and_of_http() {
     let cluster = InProcessCluster::new("audit-ports", SHAPE);
     let member = &cluster.members[1];
@@ -90,7 +106,7 @@ fn no_client_is_named_while_a_member_may_be_too_old_for_that() {
 fn a_client_cannot_name_another_address() {
     let cluster = InProcessCluster::new("audit-claim", ONE_SERVER);
     for member in &cluster.members[..2] {
-        let replies = ask_all(&mut connect(member.port()), "WATCH k|NEXTCLIENT 127.0.0.9:1|FLUSHALL");
+        let replies = ask_all(&mut connect(member.port()), "WATCH k|NEXTCLIENT 127.0.0.9:1 name|FLUSHALL");
         assert!(replies.contains("unknown command"), "{replies}");
         assert_eq!(reports(&cluster), ["FLUSHALL by default at 127.0.0.7"]);
     }

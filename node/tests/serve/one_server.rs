@@ -365,3 +365,15 @@ fn a_user_who_may_not_name_connections_is_served_through_any_member() {
         assert!(info.contains(" name=till "), "{info}");
     }
 }
+
+#[test]
+fn each_write_that_waits_at_a_replica_counts_as_one_blocked_client() {
+    let pair = pair();
+    let [primary, replica] = [&pair.first, &pair.second];
+    assert_eq!(primary.connect().ask("CLIENT PAUSE 60000 WRITE"), "OK");
+    let mut waiting = ["SET a 1", "SET b 1", "BLPOP jobs 0"].map(|request| (replica.connect(), request));
+    waiting.iter_mut().for_each(|(client, request)| client.send(request).expect_silence());
+    for node in [primary, replica] {
+        until("three blocked clients", || node.connect().ask("INFO clients").contains("blocked_clients:3"));
+    }
+}

@@ -189,6 +189,15 @@ fn client_info_shows_distinct_watched_keys_and_the_running_command() {
 }
 
 #[test]
+fn client_info_counts_the_bytes_of_requests_and_replies() {
+    let node = node();
+    let mut client = node.connect();
+    assert_eq!(client.send_bytes(b"PING\r\n").reply(), "PONG");
+    let info = client.send_bytes(b"CLIENT INFO\r\n").reply();
+    assert!(info.contains(" tot-net-in=19 tot-net-out=7 "), "{info}");
+}
+
+#[test]
 fn client_pause_all_also_delays_another_client_pause() {
     let node = node();
     let mut client = node.connect();

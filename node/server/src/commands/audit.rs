@@ -1,13 +1,9 @@
-//! Decides which requests go into the [audit log](crate::state::audit), and finds the client that sent them.
-//!
-//! The member that executes a request logs it. A pooled connection carries the requests of many clients, so the
-//! forwarding member names the client before each request that may be logged.
+//! Decides which requests go into the [audit log](crate::state::audit). The member that executes a request logs it.
 
-use ringmaster_engine::{CommandSpec, Flags, Handler, ReplyBuf, SessionCommand, TxnCommand};
+use ringmaster_engine::{CommandSpec, ReplyBuf, TxnCommand};
 use ringmaster_runtime::env::wall_now_ms;
 
 use super::session::{Call, RequestOutcome, Session};
-use crate::proxy::pool::NEXT_CLIENT;
 use crate::state::Shared;
 use crate::state::audit::{Action, Entry};
 use crate::state::command_log::redacted;
@@ -15,24 +11,6 @@ use crate::state::flush::{Flush, is_flush};
 
 /// Longer user names and commands are cut off.
 const TEXT_BYTES_MAX: usize = 256;
-
-/// Whether the member that executes this command may log it.
-pub(crate) fn may_be_logged(spec: &CommandSpec) -> bool {
-    match spec.handler {
-        Handler::Data(_) => matches!(spec.name, "flushall" | "flushdb"),
-        Handler::Session(SessionCommand::Config | SessionCommand::Exec) => true,
-        Handler::Session(_) => spec.flags.has(Flags::SCRIPT) && !spec.flags.has(Flags::READONLY),
-    }
-}
-
-/// Returns whether the request is another member's [`NEXT_CLIENT`], and stores its address.
-pub(super) fn take_next_client(session: &mut Session, args: &[&[u8]]) -> bool {
-    let [NEXT_CLIENT, addr] = args else { return false };
-    if session.peer.pooled.is_some() {
-        session.pooled_client = str::from_utf8(addr).ok().and_then(|addr| addr.parse().ok());
-    }
-    session.peer.pooled.is_some()
-}
 
 /// Logs the flushes of one request, which may be a transaction or a script.
 #[cold]
@@ -78,7 +56,7 @@ pub(super) fn run_and_log(
 pub(super) fn log(shared: &Shared, session: &Session, action: Action, command: &[u8]) {
     let [command, user] =
         [command, session.identity.user().name()].map(|it| String::from_utf8_lossy(cut(it)).into_owned());
-    let addr = session.pooled_client.unwrap_or_else(|| session.client.addr.effective());
+    let addr = session.client.sender().addr;
     shared.audit.record(Entry { action, command, user, addr }, wall_now_ms());
 }
 

@@ -5,10 +5,12 @@
 
 use std::time::Duration;
 
-use ringmaster_engine::{CommandSpec, Flags, Handler, Lookups, ReplyBuf, SessionCommand, lookup};
+use ringmaster_engine::{CommandSpec, Flags, Handler, Lookups, Refusal, ReplyBuf, SessionCommand, lookup};
+use ringmaster_ring::Database;
 
 use super::session::{Peer, RequestOutcome, Session, is_internal};
 use crate::proxy::upstream::{NOT_PRIMARY, STALLED};
+use crate::state::Shared;
 use crate::state::acl::CommandId;
 use crate::state::registry::Client;
 use crate::state::thread::Thread;
@@ -47,13 +49,19 @@ impl DispatchResult<'_> {
         }
         thread.counters.commands().add(1);
         thread.counters.add_lookups(session.db.bucket(), self.lookups);
-        let error = error_in(self.replied).inspect(|error| count_error(thread, error));
+        let error = error_in(self.replied).inspect(|error| {
+            count_error(thread, error);
+            count_bucket_refusal(thread, session.db, error);
+        });
         command.count(error, self.took.map(|took| u64::try_from(took.as_nanos()).unwrap_or(u64::MAX)));
-        // An error that was produced before the gate admitted the command, such as a redirect, has touched no key.
-        if self.is_observed && (error.is_none() || matches!(self.outcome, RequestOutcome::Gated { .. })) {
-            let Self { spec, args, reply_bytes, took, .. } = self;
-            let execution = Execution { db: session.db, spec, args, reply_bytes, took };
-            thread.shared.traffic.count(&thread.shared.engine, execution);
+        if self.is_observed {
+            let Self { id, spec, args, reply_bytes, took, .. } = self;
+            let Shared { traffic, engine, .. } = &*thread.shared;
+            traffic.count_call(&session.client, id, took.unwrap_or_default());
+            // An error that was produced before the gate admitted the command, such as a redirect, has touched no key.
+            if error.is_none() || matches!(self.outcome, RequestOutcome::Gated { .. }) {
+                traffic.count(engine, Execution { db: session.db, spec, args, reply_bytes, took });
+            }
         }
     }
 
@@ -81,6 +89,18 @@ pub(crate) fn count_error(thread: &Thread, error: &[u8]) {
     thread.shared.stats.record_error(error);
 }
 
+/// Counts an error as a refusal by a bucket's limit, if it is one.
+#[cold]
+pub(crate) fn count_bucket_refusal(thread: &Thread, db: Database, error: &[u8]) {
+    let refusal = match error.strip_prefix(b"-").unwrap_or(error).split(|byte| *byte == b' ').next() {
+        Some(b"OOM") => Refusal::Memory,
+        Some(b"EXECABORT") if error.windows(b": OOM ".len()).any(|part| part == b": OOM ") => Refusal::Memory,
+        Some(b"THROTTLED") => Refusal::Rate,
+        _ => return,
+    };
+    thread.shared.engine.buckets.count_refusal(db, refusal);
+}
+
 /// Counts a request that was refused before it ran.
 #[cold]
 pub(crate) fn count_refusal(thread: &Thread, id: CommandId, error: &[u8]) {
@@ -101,8 +121,11 @@ pub(crate) fn count_end_of_wait(thread: &Thread, client: &Client, reply: &[u8]) 
 }
 
 /// Counts a command that EXEC has executed.
-pub(crate) fn count_queued(thread: &Thread, args: &[&[u8]], reply: &[u8]) {
-    let error = error_in(reply).inspect(|error| count_error(thread, error));
+pub(crate) fn count_queued(thread: &Thread, db: Database, args: &[&[u8]], reply: &[u8]) {
+    let error = error_in(reply).inspect(|error| {
+        count_error(thread, error);
+        count_bucket_refusal(thread, db, error);
+    });
     if let Some(spec) = args.first().and_then(|name| lookup(name)) {
         let id = CommandId::of_request(spec, args);
         NestedCalls { id, calls: 1, failed: error.is_some().into(), rejected: 0 }.count(thread);

@@ -12,7 +12,7 @@ use ringmaster_replica::{Access, Mono};
 use ringmaster_runtime::env::boot_now;
 use ringmaster_runtime::wire;
 
-use super::counting::{DispatchResult, count_error, count_refusal};
+use super::counting::{DispatchResult, count_bucket_refusal, count_error, count_refusal};
 use super::data::execute_data;
 use super::diversion::Diversion;
 use super::logging::{feed_monitors, log_duration, log_sizes, may_be_slow};
@@ -23,6 +23,7 @@ use super::session::{
     Call, NEEDS_AUTH, RequestOutcome, Session, is_immediate, is_internal, queue_command, unknown_command,
 };
 use super::{audit, doubt, own_copy, pausing, rate_limit, sentinel};
+use crate::proxy::pool::NEXT_CLIENT;
 use crate::proxy::sidecar::greeting_in;
 use crate::proxy::upstream::{DONE, SESSION_STATE, mark_with};
 use crate::routing::scope::is_subscription_command;
@@ -165,7 +166,7 @@ impl<'a> Request<'a> {
         let Self { thread, id, spec, .. } = self;
         let is_sampled = thread.counters.of_command(id).is_some_and(|command| command.is_sampled());
         let is_observed = thread.shared.traffic.is_observed();
-        let times_all = thread.shared.command_logs.times_all() || is_observed && thread.shared.traffic.has_slot_stats();
+        let times_all = thread.shared.command_logs.times_all() || is_observed;
         Measurement { mark, timed_from: (may_be_slow(spec) || is_sampled || times_all).then(boot_now), is_observed }
     }
 
@@ -303,7 +304,8 @@ fn answer_unknown(thread: &Thread, session: &mut Session, args: &[&[u8]], reply:
         reply.raw(&mark_with(SESSION_STATE, &wire::encode(&session.state(reply.protocol())).unwrap_or_default()));
         return RequestOutcome::Replied;
     }
-    if audit::take_next_client(session, args) {
+    if let ([NEXT_CLIENT, addr, name], Some(_)) = (args, session.peer.pooled) {
+        session.client.pooled_sender.set(addr, name);
         return RequestOutcome::Replied;
     }
     if session.client.last_command().is_none()
@@ -326,6 +328,7 @@ fn answer_unknown(thread: &Thread, session: &mut Session, args: &[&[u8]], reply:
 /// Refuses a request that no member would execute. If the client has begun a transaction, the transaction is discarded.
 #[cold]
 fn refuse(thread: &Thread, session: &mut Session, id: CommandId, error: &str, reply: &mut ReplyBuf) -> RequestOutcome {
+    count_bucket_refusal(thread, session.db, error.as_bytes());
     session.refuse_transaction();
     count_refusal(thread, id, error.as_bytes());
     reply.error(error);

@@ -12,9 +12,10 @@ use crate::state::Shared;
 use crate::state::command_log::{Measure, Origin};
 use crate::state::latency::Sample;
 use crate::state::registry::Client;
+use crate::state::sender::Sender;
 use crate::state::thread::Thread;
 
-/// Adds a command's duration to the slow log and the latency monitor, if it reaches their thresholds.
+/// Adds a command's duration to the slow log, the member's log and the latency monitor, if it reaches their thresholds.
 pub(crate) fn log_duration(
     thread: &Thread,
     client: &Client,
@@ -22,10 +23,13 @@ pub(crate) fn log_duration(
     took: Duration,
     moment: Moment,
 ) {
-    let Shared { command_logs, latency, .. } = &*thread.shared;
+    let Shared { command_logs, latency, slow_commands, .. } = &*thread.shared;
     let took_us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
     if command_logs.of(Measure::Time).wants(took_us) {
-        command_logs.of(Measure::Time).add(took_us, spec, args, origin(client, moment));
+        let sender = client.sender();
+        let key = spec.keys_of(args).into_iter().flatten().next();
+        slow_commands.record(&sender, (spec.name, key), took, moment.wall.0);
+        command_logs.of(Measure::Time).add(took_us, spec, args, origin(sender, moment));
     }
     let took_ms = took_us / 1_000;
     if command_logs.is_latency_event(took) {
@@ -45,7 +49,7 @@ pub(super) fn log_sizes(
     for (measure, bytes) in [(Measure::Request, request_bytes), (Measure::Reply, reply_bytes)] {
         let log = thread.shared.command_logs.of(measure);
         if log.wants(bytes as u64) {
-            log.add(bytes as u64, spec, args, origin(client, moment));
+            log.add(bytes as u64, spec, args, origin(client.sender(), moment));
         }
     }
 }
@@ -76,6 +80,12 @@ pub(super) fn may_be_slow(spec: &CommandSpec) -> bool {
     !spec.flags.has(Flags::FAST) && spec.group != Group::String
 }
 
+/// Whether the member that executes a forwarded command must learn its [sender](crate::state::sender). Flushes, scripts,
+/// `EXEC` and `CONFIG`, which the audit log needs, may all be slow.
+pub(super) fn needs_sender(shared: &Shared, spec: &CommandSpec) -> bool {
+    may_be_slow(spec) || shared.traffic.is_sampled()
+}
+
 /// Logs a command that a script has called. `timed_from` is `None` if it was not timed.
 #[inline]
 pub(super) fn log_script_call(
@@ -95,10 +105,8 @@ pub(super) fn log_script_call(
     }
 }
 
-fn origin(client: &Client, moment: Moment) -> Origin {
-    let addr = client.addr.to_string();
-    let name = client.names.lock().name.clone();
-    Origin { unix_s: moment.wall.0 / 1_000, addr, name }
+fn origin(Sender { addr, name, .. }: Sender, moment: Moment) -> Origin {
+    Origin { unix_s: moment.wall.0 / 1_000, addr: addr.to_string(), name }
 }
 
 #[cold]

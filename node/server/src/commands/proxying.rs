@@ -18,8 +18,8 @@ use ringmaster_engine::{
 use ringmaster_ring::{Acks, Feature, Slot};
 use ringmaster_runtime::feed::Barrier;
 
-use super::audit;
 use super::diversion::{Diversion, NO_RING};
+use super::logging::needs_sender;
 use super::session::{Call, RequestOutcome, Session};
 use crate::proxy::merge::Join;
 use crate::proxy::pool::{ClientSettings, Pool};
@@ -177,7 +177,7 @@ impl PooledPlan {
         if spec.name == "waitaof" {
             parts.iter().for_each(Part::forbid_repeat);
         }
-        if audit::may_be_logged(spec) && topology.ring.has(Feature::NamedClients) {
+        if needs_sender(&thread.shared, spec) && topology.ring.has(Feature::NamedClients) {
             parts.iter().for_each(|part| part.names_client.set(true));
         }
         let own_part = parts.iter().position(|part| part.target.member() == Some(thread.shared.holder));

@@ -401,7 +401,7 @@ impl Adapter {
         // Passed as a write, so that only the adapter retries it: this member may be the next primary.
         let part = Part::new(target, args, false);
         part.is_private.set(self.is_stalled);
-        if args.first().is_some_and(|name| *name == b"FLUSHDB") {
+        if args.first().is_some_and(|name| *name == b"FLUSHDB") || self.thread.shared.traffic.is_sampled() {
             part.names_client.set(topology.is_some_and(|topology| topology.ring.has(Feature::NamedClients)));
         }
         let proxied = ProxiedRequest::new(&self.caller, &settings, vec![part], Join::ONE);

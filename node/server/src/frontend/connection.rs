@@ -47,6 +47,7 @@ use crate::routing::redirect_loop::should_reconnect;
 use crate::routing::scope::forwards_to_primary;
 use crate::state::flush::{Flush, PendingFlush};
 use crate::state::limits::OutputLimit;
+use crate::state::long_requests::Turn;
 use crate::state::registry::{Client, MemoryUsage, Registration};
 use crate::state::retirement::{closes_with_reply, closes_with_reset, is_close_due, pause_left};
 use crate::state::ring_config;
@@ -98,6 +99,8 @@ pub(crate) struct Connection {
     surplus_bytes: usize,
     /// More requests may be read although the reply backlog is full.
     reads_ahead: bool,
+    /// The turn of the last long request, while the connection holds its bytes.
+    long_request: Option<Box<Turn>>,
     /// When the unsent replies first exceeded the soft output limit.
     lags_since_ms: Option<u64>,
     /// The client should reconnect to another member, so the connection is closed as soon as it is briefly idle.
@@ -189,6 +192,7 @@ impl Connection {
             waits_until: None,
             surplus_bytes: 0,
             reads_ahead: false,
+            long_request: None,
             lags_since_ms: None,
             role_seen,
             closes_when_idle: false,

@@ -321,6 +321,13 @@ impl Input {
         self.buf.len().saturating_sub(self.at)
     }
 
+    /// The stream offset of the request that is arriving, and its length as far as it is known.
+    pub(crate) fn arriving(&self) -> Option<(u64, usize)> {
+        let arrived_bytes = || self.unparsed().saturating_sub(self.ahead_bytes);
+        let bytes = self.parser.is_mid_request().then(|| self.parser.bytes_wanted().unwrap_or_else(arrived_bytes))?;
+        Some((self.offset().saturating_add(self.ahead_bytes as u64), bytes))
+    }
+
     /// How many bytes are buffered.
     pub(crate) fn bytes(&self) -> usize {
         self.buf.len()

@@ -6,6 +6,22 @@ use serde::{Deserialize, Serialize};
 /// Enough for the header and the line ends of an argument.
 const FRAME_BYTES: usize = 16;
 
+pub(crate) fn write_request(args: &[&[u8]], wire: &mut Vec<u8>) {
+    wire.reserve(args.iter().map(|arg| arg.len() + FRAME_BYTES).sum::<usize>() + FRAME_BYTES);
+    write_header(b'*', args.len(), wire);
+    for arg in args {
+        write_header(b'$', arg.len(), wire);
+        wire.extend_from_slice(arg);
+        wire.extend_from_slice(b"\r\n");
+    }
+}
+
+fn write_header(kind: u8, count: usize, wire: &mut Vec<u8>) {
+    wire.push(kind);
+    wire.extend_from_slice(itoa::Buffer::new().format(count).as_bytes());
+    wire.extend_from_slice(b"\r\n");
+}
+
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Requests {
     wire: Vec<u8>,
@@ -20,19 +36,7 @@ impl Requests {
 
     /// Adds a request that gets no reply.
     pub(crate) fn add_unanswered(&mut self, args: &[&[u8]]) {
-        self.wire.reserve(args.iter().map(|arg| arg.len() + FRAME_BYTES).sum::<usize>() + FRAME_BYTES);
-        self.add_header(b'*', args.len());
-        for arg in args {
-            self.add_header(b'$', arg.len());
-            self.wire.extend_from_slice(arg);
-            self.wire.extend_from_slice(b"\r\n");
-        }
-    }
-
-    fn add_header(&mut self, kind: u8, count: usize) {
-        self.wire.push(kind);
-        self.wire.extend_from_slice(itoa::Buffer::new().format(count).as_bytes());
-        self.wire.extend_from_slice(b"\r\n");
+        write_request(args, &mut self.wire);
     }
 
     /// Appends `others`, unless these requests already end with the same bytes: some clients authenticate over and

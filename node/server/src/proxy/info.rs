@@ -32,8 +32,9 @@ const GREATEST: [&str; 15] = [
 /// Status values that any other value overrides, so that a problem in one shard is visible.
 const HEALTHY: [&str; 3] = ["ok", "none", "Writing"];
 /// The starts of the lines that count for every member, not only for primaries.
-const OF_EVERY_MEMBER: [&str; 12] = [
+const OF_EVERY_MEMBER: [&str; 13] = [
     "connected_clients:",
+    "blocked_clients:",
     "total_connections_received:",
     "rejected_connections:",
     "total_commands_processed:",

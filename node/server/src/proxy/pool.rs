@@ -24,12 +24,13 @@ use super::upstream::{
     self, DIAL_TIMEOUT, Destination, READ_AHEAD_BYTES_MAX, REPLY_TIMEOUT, RETRY, Reply, ReplyOptions, Upstream,
     UpstreamError, UpstreamEvent, former_reply_timeout, lacks_tls, sleep_or_pending, tls_to_members,
 };
-use crate::net::requests::Requests;
+use crate::net::requests::{Requests, write_request};
 use crate::state::Shared;
 use crate::state::thread::Thread;
 use crate::state::topology::{Topology, ring_changes};
 
-/// `NEXTCLIENT address` names the client of the following request on a pooled connection. It gets no reply.
+/// `NEXTCLIENT address name` names the client of the following requests on a pooled connection, or with empty arguments
+/// nobody. It gets no reply.
 pub(crate) const NEXT_CLIENT: &[u8] = b"NEXTCLIENT";
 /// A connection is closed after one or two such periods without a request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -143,6 +144,8 @@ struct PooledConnection {
     sent: Cell<usize>,
     /// The client of this private connection no longer waits for its replies.
     is_abandoned: Cell<bool>,
+    /// The ID of the client that the last [`NEXT_CLIENT`] has named.
+    named: Cell<Option<u64>>,
     has_more: Notify,
 }
 
@@ -246,6 +249,7 @@ impl Pool {
             queue: RefCell::default(),
             sent: Cell::default(),
             is_abandoned: Cell::default(),
+            named: Cell::default(),
             has_more: Notify::new(),
         });
         connections.push(Rc::clone(&connection));
@@ -475,10 +479,14 @@ impl PooledConnection {
             && let Some((proxied, number)) = queue.get(self.sent.get())
         {
             if let Some(part) = proxied.part(*number) {
+                let Caller { client, .. } = &*proxied.caller;
                 if part.names_client.get() {
-                    let mut note = Requests::default();
-                    note.add_unanswered(&[NEXT_CLIENT, proxied.caller.client.addr.to_string().as_bytes()]);
-                    requests.extend_from_slice(note.wire());
+                    let names = client.names.lock();
+                    write_request(&[NEXT_CLIENT, proxied.caller.addr().as_bytes(), names.name.as_bytes()], requests);
+                    self.named.set(Some(client.id));
+                } else if self.named.get().is_some_and(|named| named != client.id) {
+                    write_request(&[NEXT_CLIENT, b"", b""], requests);
+                    self.named.set(None);
                 }
                 if let Some(name) = proxied.name.get().filter(|_| self.sharing != Sharing::Admin) {
                     write_marker(&RequestName { part: *number as u32, ..name }, requests);

@@ -37,6 +37,7 @@ pub(crate) struct Constraints {
 #[derive(Debug)]
 pub(crate) struct Caller {
     pub(crate) client: Arc<Client>,
+    addr: OnceCell<String>,
     /// The ring epoch and the settings with which the requests in flight were sent. With a different ring or different
     /// settings a request would use another connection, and could overtake an earlier one.
     ring: Cell<RingEpoch>,
@@ -56,6 +57,7 @@ impl Caller {
     pub(crate) fn new(client: Arc<Client>) -> Rc<Self> {
         Rc::new(Self {
             client,
+            addr: OnceCell::new(),
             ring: Cell::default(),
             settings: RefCell::default(),
             in_flight: Cell::default(),
@@ -65,6 +67,10 @@ impl Caller {
             has_requeued: Cell::default(),
             losses: OnceCell::new(),
         })
+    }
+
+    pub(super) fn addr(&self) -> &str {
+        self.addr.get_or_init(|| self.client.addr.to_string())
     }
 
     /// Returns whether a request may be sent now with this ring and these settings. Requests that were sent with
@@ -185,7 +191,7 @@ pub(crate) struct Part {
     pub(crate) is_read: bool,
     /// The part needs a connection that no other client is using.
     pub(crate) is_private: Cell<bool>,
-    /// The member that executes the part needs the client's address, for its audit log.
+    /// The member that executes the part needs the client's [address and name](crate::state::sender).
     pub(crate) names_client: Cell<bool>,
     reply: RefCell<PartReply>,
     /// The part was already lost once. If its reply is too long, the primary closes the connection, which loses every

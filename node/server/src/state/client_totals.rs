@@ -8,7 +8,7 @@ use super::registry::Client;
 
 #[derive(Debug, Default)]
 pub(crate) struct ClientTotals {
-    /// The clients whose request waits for anything, including the gate.
+    /// The clients whose request waits for anything, including the gate. Each counts at the member that lists it.
     pub(crate) blocked: usize,
     /// The clients that wait in a command such as BLPOP, and those among them whose wait has a timeout.
     pub(crate) awaiting_data: usize,
@@ -27,7 +27,7 @@ impl ClientTotals {
         let mut totals = Self::default();
         for client in clients {
             let watched_keys = client.info.watched.load(Relaxed);
-            totals.blocked += usize::from(client.blocked.load(Relaxed));
+            totals.blocked += usize::from(client.blocked.load(Relaxed) && !client.is_unlisted.load(Relaxed));
             totals.awaiting_data += usize::from(client.block.is_waiting());
             totals.awaiting_timeout += usize::from(client.block.has_timeout());
             totals.subscribers += usize::from(client.is_subscriber());

@@ -21,6 +21,7 @@ use super::acl::{CommandId, DEFAULT};
 use super::client_totals::ClientTotals;
 use super::mail::Mail;
 use super::retirement::{ClientPauses, SHORTEST_PAUSE_MS};
+use super::sender::PooledSender;
 use super::stats::Counter;
 use super::unblock::Block;
 
@@ -246,6 +247,8 @@ pub(crate) struct Client {
     last_command: AtomicU16,
     /// How many of its requests were executed or forwarded.
     commands: Counter,
+    pub(super) bytes_read: Counter,
+    pub(super) bytes_written: Counter,
     close: AtomicBool,
     /// Since when the peer has neither read pending output nor sent anything, plus one. 0 if it is not stalled.
     stalled_ms: AtomicU64,
@@ -276,6 +279,7 @@ pub(crate) struct Client {
     is_limit_exempt: AtomicBool,
     pub(crate) info: ClientInfo,
     pub(crate) names: Mutex<Names>,
+    pub(crate) pooled_sender: PooledSender,
     /// The client has been idle for long, so its buffers should be freed.
     should_shrink: AtomicBool,
     /// Whether the first queued request is waiting for a role change of this member, for replicas' acknowledgements or
@@ -381,6 +385,8 @@ impl Client {
             last_pause_ms: AtomicU64::new(0),
             last_command: AtomicU16::new(0),
             commands: Counter::default(),
+            bytes_read: Counter::default(),
+            bytes_written: Counter::default(),
             close: AtomicBool::new(false),
             stalled_ms: AtomicU64::new(0),
             memory,
@@ -414,6 +420,7 @@ impl Client {
                 reply_bytes: AtomicUsize::new(0),
             },
             names: Mutex::new(Names { user: DEFAULT.to_vec(), ..Names::default() }),
+            pooled_sender: PooledSender::default(),
             should_shrink: AtomicBool::new(false),
             blocked: AtomicBool::new(false),
             block: Block::default(),
@@ -672,7 +679,7 @@ impl Client {
             line,
             "id={} addr={} laddr={} fd=0 name={} age={} idle={} flags={flags} capa={capa} db={} sub={} psub={} ssub={} multi={multi} watch={} \
              qbuf={} qbuf-free={} argv-mem=0 multi-mem={} rbs=0 rbp=0 obl=0 oll=0 omem={} tot-mem={} events=r cmd={command} \
-             user={} redir={redirect} resp={} lib-name={} lib-ver={} tot-cmds={}",
+             user={} redir={redirect} resp={} lib-name={} lib-ver={} tot-net-in={} tot-net-out={} tot-cmds={}",
             self.public_id(),
             self.addr,
             self.laddr,
@@ -693,6 +700,8 @@ impl Client {
             info.resp.load(Ordering::Relaxed),
             names.lib_name,
             names.lib_ver,
+            self.bytes_read.read(),
+            self.bytes_written.read(),
             self.commands.read(),
         );
         line

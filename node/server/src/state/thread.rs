@@ -40,6 +40,7 @@ impl Thread {
     #[inline]
     pub(crate) fn record_read(&self, client: &Client, count: usize) {
         self.counters.bytes_read().add(count as u64);
+        client.bytes_read.add(count as u64);
         client.record_progress();
     }
 
@@ -51,6 +52,7 @@ impl Thread {
             Poll::Ready(Ok(0)) => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
             Poll::Ready(Ok(count)) => {
                 self.counters.bytes_written().add(count as u64);
+                client.bytes_written.add(count as u64);
                 client.record_progress();
             }
             Poll::Ready(Err(_)) => {}

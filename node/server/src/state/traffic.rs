@@ -1,4 +1,4 @@
-//! Traffic by slot and by key, for `CLUSTER SLOT-STATS` and `ringmaster top`.
+//! Traffic by slot, by key and by client, for `CLUSTER SLOT-STATS` and `ringmaster top`.
 //!
 //! Nothing is counted or allocated until the setting is enabled or a sample begins. Until then a command costs one
 //! atomic load.
@@ -12,15 +12,20 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use ringmaster_engine::{CommandSpec, Engine, Flags, Group, SlotState, SlotStates};
-use ringmaster_ring::top::{Load, TopReport};
+use ringmaster_ring::top::{Call, Load, TopReport, printable};
 use ringmaster_ring::{Database, Slot};
 use tally::{STRIPES, Tally, stripe_of};
 
 use super::Shared;
+use super::acl::CommandId;
+use super::registry::Client;
+use super::sender::Sender;
 
 /// How many traffic samples may run at once. Each slows commands, and takes about 1 MiB.
 const SAMPLES_MAX: usize = 4;
 const SLOT_STATS: u8 = 1 << SAMPLES_MAX;
+/// Stands for reading a request and sending its reply, which is most of the cost of a cheap command.
+const REQUEST_OVERHEAD: Duration = Duration::from_micros(2);
 
 #[derive(Debug, Default)]
 pub(crate) struct Traffic {
@@ -28,7 +33,7 @@ pub(crate) struct Traffic {
     observers: AtomicU8,
     /// For each slot, the fields of [`SlotTraffic`]. Times are in nanoseconds.
     slots: OnceLock<Box<[[AtomicU64; 3]]>>,
-    /// Striped by slot, so that serving threads rarely share a lock.
+    /// Striped by slot and by client, so that serving threads rarely share a lock.
     tallies: [Mutex<[Option<Tally>; SAMPLES_MAX]>; STRIPES],
 }
 
@@ -52,6 +57,11 @@ impl Traffic {
     #[inline]
     pub(crate) fn is_observed(&self) -> bool {
         self.observers.load(Relaxed) != 0
+    }
+
+    /// Whether `ringmaster top` is measuring.
+    pub(crate) fn is_sampled(&self) -> bool {
+        self.observers.load(Relaxed) & !SLOT_STATS != 0
     }
 
     pub(crate) fn has_slot_stats(&self) -> bool {
@@ -87,9 +97,8 @@ impl Traffic {
     pub(crate) fn count(&self, engine: &Engine, Execution { db, spec, args, reply_bytes, took }: Execution<'_>) {
         let keys = || spec.keys_of(args).into_iter().flatten();
         let Some(first) = keys().next() else { return };
-        let observers = self.observers.load(Relaxed);
         let request_bytes = encoded_bytes(args);
-        if observers & SLOT_STATS != 0
+        if self.has_slot_stats()
             && let Some([cpu_ns, bytes_in, bytes_out]) = self.counters(db.slot_of(first))
         {
             cpu_ns.fetch_add(took.map_or(0, |took| took.as_nanos() as u64), Relaxed);
@@ -97,7 +106,7 @@ impl Traffic {
             bytes_out.fetch_add(reply_bytes as u64, Relaxed);
         }
         // Shard channels have slots, but are not keys.
-        if observers & !SLOT_STATS == 0 || spec.group == Group::PubSub {
+        if !self.is_sampled() || spec.group == Group::PubSub {
             return;
         }
         let may_write =
@@ -109,6 +118,19 @@ impl Traffic {
             if let Some(tallies) = self.tallies.get(stripe_of(key.slot())) {
                 tallies.lock().iter_mut().flatten().for_each(|tally| tally.add(key, name, load));
             }
+        }
+    }
+
+    /// Counts a request for its sender.
+    #[cold]
+    pub(crate) fn count_call(&self, client: &Client, command: CommandId, took: Duration) {
+        let call = || {
+            let Sender { addr, name, user } = client.sender();
+            let client = if name.is_empty() { addr.ip().to_string() } else { printable(name.as_bytes()) };
+            Call { user: printable(&user), client, command: command.name().to_owned() }
+        };
+        if let Some(tallies) = self.tallies.get(client.id as usize % STRIPES).filter(|_| self.is_sampled()) {
+            tallies.lock().iter_mut().flatten().for_each(|tally| tally.add_call(took + REQUEST_OVERHEAD, call));
         }
     }
 
@@ -128,7 +150,7 @@ fn encoded_bytes(args: &[&[u8]]) -> usize {
     header(args.len()) + args.iter().map(|arg| header(arg.len()) + arg.len() + "\r\n".len()).sum::<usize>()
 }
 
-/// Counts traffic by key until it is dropped.
+/// Counts traffic by key and by client until it is dropped.
 #[derive(Debug)]
 pub struct TrafficSample<'a> {
     traffic: &'a Traffic,

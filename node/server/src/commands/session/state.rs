@@ -35,8 +35,6 @@ pub(crate) struct Session {
     pub(crate) client: Arc<Client>,
     pub(crate) identity: Identity,
     pub(crate) peer: Peer,
-    /// On a pooled connection: the address of the client that the other member has named last.
-    pub(crate) pooled_client: Option<SocketAddr>,
     pub(crate) request: CurrentRequest,
     pub(crate) pending: PendingOperations,
     pub(crate) turn: Turn,
@@ -195,7 +193,6 @@ impl Session {
             client,
             identity: Identity::new(acl),
             peer: Peer { at_proxy_port, ..Peer::default() },
-            pooled_client: None,
             request: CurrentRequest { may_wait: true, ..CurrentRequest::default() },
             pending: PendingOperations::default(),
             turn: Turn::default(),

@@ -564,9 +564,9 @@ pub(crate) fn execute(
                 let took =
                     if is_timed { Some(thread.stopwatch.precise_lap(began)) } else { thread.stopwatch.lap(began) };
                 if let Some(&TxnCommand { spec, args }) = queued.get(index).filter(|_| first_time) {
-                    count_queued(thread, args, replied);
+                    let db = session.borrow().db;
+                    count_queued(thread, db, args, replied);
                     if traffic.is_observed() {
-                        let db = session.borrow().db;
                         let reply_bytes = replied.len();
                         traffic.count(engine, Execution { db, spec, args, reply_bytes, took });
                     }

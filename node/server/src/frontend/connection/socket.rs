@@ -3,6 +3,7 @@
 use std::task::{Context, Poll};
 
 use super::{Connection, Front};
+use crate::state::long_requests::LONG_REQUEST_BYTES;
 use crate::state::registry::READ_AHEAD_BYTES_MAX;
 
 pub(super) enum Event {
@@ -42,7 +43,9 @@ impl Connection {
             return Poll::Ready(Event::Closed);
         }
         // Allocate a buffer only once the socket is readable, so that thousands of idle connections need none.
-        let may_read = self.may_read() && (!self.input.has_no_buffer() || self.stream.poll_read_ready(cx).is_ready());
+        let may_read = self.has_turn()
+            && self.may_read()
+            && (!self.input.has_no_buffer() || self.stream.poll_read_ready(cx).is_ready());
         if may_read {
             self.input.presize();
             match self.stream.poll_read_buf(cx, self.input.read_buffer()) {
@@ -67,6 +70,29 @@ impl Connection {
         }
         self.turns = 0;
         Poll::Pending
+    }
+
+    /// False while a long request waits for those of other connections.
+    fn has_turn(&mut self) -> bool {
+        let Some((offset, bytes @ LONG_REQUEST_BYTES..)) = self.input.arriving() else {
+            if let Some(turn) = &self.long_request {
+                turn.record_arrival();
+                let held_bytes = self.input.bytes().max(self.session.proxy.held_bytes());
+                self.long_request.take_if(|_| held_bytes < LONG_REQUEST_BYTES);
+            }
+            return true;
+        };
+        let needed_bytes = match self.long_request.as_deref().filter(|turn| turn.offset == offset) {
+            Some(turn) if bytes.saturating_sub(turn.bytes) < LONG_REQUEST_BYTES => return turn.has_begun(),
+            // A request with many arguments does not tell its length in advance.
+            Some(_) => usize::MAX,
+            None => bytes,
+        };
+        let queues = &self.thread.shared.long_requests;
+        let turn =
+            queues.join(&self.registration.client, (offset, needed_bytes), self.thread.limits().memory_bytes_max);
+        self.long_request = turn.map(Box::new);
+        self.long_request.is_none()
     }
 
     /// Whether the connection has more to do once replies have been written.

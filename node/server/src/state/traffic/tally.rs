@@ -1,4 +1,4 @@
-//! One traffic sample's counts for a subset of the slots (a stripe), in bounded memory.
+//! One traffic sample's counts for a subset of the slots and clients (a stripe), in bounded memory.
 //!
 //! Slots and buckets are counted exactly. Keys use the Misra-Gries summary: a count is never too high, and is too low
 //! by at most the stripe's operations divided by [`KEYS_MAX`].
@@ -7,11 +7,12 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use ringmaster_engine::KeyLocation;
-use ringmaster_ring::top::{Load, ReportedKey, TopReport};
+use ringmaster_ring::top::{Call, Load, ReportedKey, Sample, TopReport, Work};
 use ringmaster_ring::{SLOT_COUNT, Slot};
 
 pub(super) const STRIPES: usize = 16;
 const KEYS_MAX: usize = 256;
+const SAMPLE_CALLS: usize = 256;
 
 pub(super) fn stripe_of(slot: Slot) -> usize {
     usize::from(slot.number()) % STRIPES
@@ -23,6 +24,8 @@ pub(super) struct Tally {
     slots: Vec<Load>,
     buckets: BTreeMap<u8, Load>,
     keys: HashMap<KeyLocation, Candidate>,
+    /// With their time in seconds, which is also their weight.
+    calls: Sample<(Call, f64)>,
 }
 
 #[derive(Debug)]
@@ -37,7 +40,12 @@ struct Candidate {
 impl Tally {
     pub(super) fn new(stripe: usize) -> Self {
         let slots = vec![Load::default(); usize::from(SLOT_COUNT) / STRIPES];
-        Self { stripe, slots, buckets: BTreeMap::new(), keys: HashMap::new() }
+        Self { stripe, slots, buckets: BTreeMap::new(), keys: HashMap::new(), calls: Sample::new(SAMPLE_CALLS) }
+    }
+
+    pub(super) fn add_call(&mut self, took: Duration, call: impl FnOnce() -> Call) {
+        let seconds = took.as_secs_f64();
+        self.calls.offer(seconds, || (call(), seconds));
     }
 
     pub(super) fn add(&mut self, key: KeyLocation, name: &[u8], load: Load) {
@@ -62,7 +70,7 @@ impl Tally {
     }
 
     /// Adds the counts to a report, as rates.
-    pub(super) fn report(self, elapsed: Duration, report: &mut TopReport) {
+    pub(super) fn report(mut self, elapsed: Duration, report: &mut TopReport) {
         let seconds = elapsed.as_secs_f64();
         let rate = |Load { operations, writes, traffic_bytes }| Load {
             operations: operations / seconds,
@@ -76,6 +84,9 @@ impl Tally {
         }
         for (bucket, load) in self.buckets {
             *report.bucket_loads.entry(bucket).or_default() += rate(load);
+        }
+        for ((call, took), count) in self.calls.drain() {
+            report.calls.push((call, Work { requests: count / seconds, seconds: took * count / seconds }));
         }
         report.hot_keys.extend(self.keys.into_values().filter_map(|key| Some((key.name?, rate(key.load)))));
     }
