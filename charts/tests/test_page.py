@@ -236,7 +236,9 @@ def test_keys_are_measured_only_once_their_section_is_open(open_page, playground
     page = open_page(url=url, viewport={"width": 400, "height": 800})
     assert not page.evaluate("performance.getEntries().some((entry) => entry.name.endsWith('top.json'))")
     expect(page.locator("#top-tables")).to_have_text("Measuring…")
-    page.get_by_text("Hot keys and big keys").click()
+    page.get_by_text("Who uses the cache").click()
     expect(page.get_by_role("region", name="Largest keys")).to_contain_text('"<b>large</b>"')
+    expect(page.locator("#prefixes span").first).to_have_text('"<b>large</b>"')
+    assert page.locator("#prefixes i").first.bounding_box()["width"] > 100
     assert page.evaluate("document.documentElement.scrollWidth") <= 400
     assert Axe().run(page).response["violations"] == []

@@ -50,7 +50,7 @@ enum Command {
     Status(cli::Status),
     /// Serve a live, read-only web page that shows a cluster.
     View(cli::ViewOptions),
-    /// Show a cluster's busiest and largest keys, slots and buckets.
+    /// Show who fills a cluster or makes it slow, and its busiest and largest keys.
     Top(cli::Top),
     /// Compare all data of every replica with its primary now. Fails unless all copies are equal.
     Check(cli::Check),

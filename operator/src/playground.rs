@@ -148,7 +148,7 @@ enum Command {
     AcceptEmpty,
     /// Print the process ID and the report of the playground's bridge, and the stage of the migration, as JSON.
     Bridge,
-    /// Show the running playground's busiest and largest keys, slots and buckets.
+    /// Show who fills the running playground or makes it slow, and its busiest and largest keys.
     Top(TopOptions),
     /// Compare all data of every replica with its primary now. Fails unless all copies are equal.
     Check(crate::check::CheckOptions),

@@ -1,5 +1,6 @@
-//! Asks all in-sync members for their busiest and largest keys, for `ringmaster top` and the live page.
+//! Asks all in-sync members for their busiest and largest keys and clients, for `ringmaster top` and the live page.
 
+mod prefixes;
 mod tables;
 
 use std::sync::Arc;

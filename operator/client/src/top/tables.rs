@@ -1,10 +1,13 @@
 //! Turns a measurement into tables of text. The terminal and the live page show the same ones.
 
+mod culprits;
+
 use std::fmt;
 
+use culprits::share;
 use ringmaster_plan::backups;
 use ringmaster_ring::top::{BigKey, BigSlot, Load, ReportedKey};
-use ringmaster_ring::{CompressionEstimate, Slot};
+use ringmaster_ring::{CompressionEstimate, Database, Slot};
 use serde::Serialize;
 
 use super::Measurement;
@@ -19,6 +22,13 @@ pub enum KeyNames {
     Hidden,
 }
 
+impl KeyNames {
+    /// The name of a key, a client or a user.
+    fn quote(self, name: &str) -> String {
+        if self == Self::Shown { format!("\"{name}\"") } else { "(hidden)".to_owned() }
+    }
+}
+
 #[derive(Debug, Serialize)]
 pub struct Tables {
     notes: Vec<String>,
@@ -30,6 +40,20 @@ struct Table {
     title: &'static str,
     columns: Vec<&'static str>,
     rows: Vec<Vec<String>>,
+    /// What the live page draws above the rows.
+    bars: Vec<Bar>,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Bar {
+    label: String,
+    /// The share of all bytes.
+    share: f64,
+    /// The share of its own keys that have no TTL.
+    without_ttl: f64,
+    /// It is a part of an earlier bar.
+    is_part: bool,
 }
 
 impl Measurement {
@@ -41,7 +65,12 @@ impl Measurement {
         });
         let hot_slots = report.hot_slots.iter().map(|(slot, load)| [self.load(*load), self.slot(*slot)]);
         let big_slot = |&BigSlot { slot, keys, bytes }| [vec![size(bytes), keys.to_string()], self.slot(slot)];
+        let [users, clients, commands] = self.callers(names);
         let mut tables = vec![
+            self.prefixes(names),
+            users,
+            clients,
+            commands,
             Table::new("Busiest keys", [&LOAD, &KEY], hot_keys),
             Table::new("Largest keys", [&["Size", "Type", "Elements"], &KEY], big_keys),
             Table::new("Busiest slots", [&LOAD, &SLOT], hot_slots),
@@ -61,12 +90,14 @@ impl Measurement {
         let mut notes = vec![format!("Over {seconds} s: {operations} ops/s, {traffic}/s. Keys: {}.", report.keys)];
         if report.unsearched_keys > 0 {
             notes.push(format!(
-                "The search for large keys did not reach {} keys in the smallest slots. `top --seconds` gives it more time.",
+                "Prefixes and large keys leave out {} keys in the smallest slots. `top --seconds` gives the search more time.",
                 report.unsearched_keys
             ));
         }
         if names == KeyNames::Hidden {
-            notes.push("To see the names of keys, open the full address that the command printed.".to_owned());
+            notes.push(
+                "To see the names of keys and clients, open the full address that the command printed.".to_owned(),
+            );
         }
         notes.extend(self.failures.iter().map(|failure| printable(failure)));
         notes
@@ -103,8 +134,12 @@ impl Measurement {
     }
 
     fn load(&self, Load { operations, writes, traffic_bytes }: Load) -> Vec<String> {
-        let share = 100.0 * operations / self.report.load.operations.max(f64::MIN_POSITIVE);
-        vec![rate(operations), format!("{share:.1}%"), rate(writes), size(traffic_bytes as u64)]
+        vec![
+            rate(operations),
+            percent(operations, self.report.load.operations),
+            rate(writes),
+            size(traffic_bytes as u64),
+        ]
     }
 
     fn slot(&self, slot: Slot) -> Vec<String> {
@@ -112,13 +147,14 @@ impl Measurement {
     }
 
     fn key(&self, ReportedKey { name, db, slot }: &ReportedKey, names: KeyNames) -> Vec<String> {
-        let bucket = db.bucket().map(|number| self.ring.buckets.buckets.iter().find(|(_, bucket)| bucket.db == number));
-        let database = match bucket {
+        [self.slot(*slot), vec![self.database(*db), names.quote(name)]].concat()
+    }
+
+    fn database(&self, db: Database) -> String {
+        match db.bucket().map(|number| self.ring.buckets.buckets.iter().find(|(_, bucket)| bucket.db == number)) {
             Some(bucket) => format!("{}/{}", or_dash(bucket.map(|(name, _)| name)), db.number()),
             None => db.number().to_string(),
-        };
-        let name = if names == KeyNames::Shown { format!("\"{name}\"") } else { "(hidden)".to_owned() };
-        [self.slot(*slot), vec![database, name]].concat()
+        }
     }
 }
 
@@ -126,14 +162,14 @@ impl Table {
     /// Columns and rows come in two parts: the figures, and the key, slot or bucket that they describe.
     fn new(title: &'static str, columns: [&[&'static str]; 2], rows: impl Iterator<Item = [Vec<String>; 2]>) -> Self {
         let rows = rows.map(|parts| parts.iter().flatten().map(|cell| printable(cell)).collect());
-        Self { title, columns: columns.concat(), rows: rows.collect() }
+        Self { title, columns: columns.concat(), rows: rows.collect(), bars: Vec::new() }
     }
 }
 
 impl fmt::Display for Tables {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.notes.iter().try_for_each(|note| writeln!(f, "{note}"))?;
-        for Table { title, columns, rows } in &self.tables {
+        for Table { title, columns, rows, .. } in &self.tables {
             writeln!(f, "\n{title}")?;
             let header = Vec::from_iter(columns.iter().map(|column| column.to_uppercase()));
             let lines = || std::iter::once(&header).chain(rows);
@@ -155,6 +191,10 @@ fn printable(text: &str) -> String {
 
 fn rate(per_second: f64) -> String {
     if per_second > 0.0 && per_second < 10.0 { format!("{per_second:.1}") } else { format!("{per_second:.0}") }
+}
+
+fn percent(part: f64, whole: f64) -> String {
+    format!("{:.1}%", 100.0 * share(part, whole))
 }
 
 fn size(bytes: u64) -> String {
