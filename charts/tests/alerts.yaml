@@ -122,6 +122,22 @@ tests:
               summary: Shard 0 of shop/sessions is 92% full. It refuses writes when it is full.
               runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/MemoryFull.md
 
+  - name: BucketRefuses fires after five minutes of refusals, and not for a burst
+    interval: 1m
+    input_series:
+      - {series: 'ringmaster_bucket_refusals_total{namespace="shop", cachecluster="shared", pod="a", bucket="jobs", limit="memory"}', values: 0+10x10 100x10}
+      - {series: 'ringmaster_bucket_refusals_total{namespace="shop", cachecluster="shared", pod="a", bucket="pages", limit="rate"}', values: 0 500x20}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: BucketRefuses}
+      - eval_time: 6m
+        alertname: BucketRefuses
+        exp_alerts:
+          - exp_labels: {namespace: shop, cachecluster: shared, bucket: jobs, limit: memory, severity: warning}
+            exp_annotations:
+              summary: The bucket jobs of shop/shared refuses requests that exceed its memory limit.
+              runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/BucketRefuses.md
+      - {eval_time: 15m, alertname: BucketRefuses}
+
   - name: a volume that fills up fires VolumeAlmostFull and then NotPersistent, and a roll to volumes neither
     interval: 1m
     input_series:

@@ -14,6 +14,22 @@ from support import ask, free_port, ring_of, running, running_playground, until
 SCRAPED_EVERY_S = 1
 # What has no series as long as nothing goes wrong.
 ONLY_IN_TROUBLE = {"refused a second"}
+MANIFEST = """
+apiVersion: cache.ringmaster.dev/v1alpha1
+kind: CacheCluster
+metadata: {name: playground}
+spec: {shards: 2, copies: 2, memory: {max: 256Mi}, auth: {passwordSecret: {name: default}}}
+---
+apiVersion: cache.ringmaster.dev/v1alpha1
+kind: CacheBucket
+metadata: {name: shop}
+spec: {cluster: playground}
+---
+apiVersion: v1
+kind: Secret
+metadata: {name: default}
+stringData: {password: secret}
+"""
 
 
 @pytest.fixture(scope="module")
@@ -21,7 +37,8 @@ def prometheus(tmp_path_factory):
     """A Prometheus that knows a playground as it would know a cluster on Kubernetes: the chart's monitors add these labels."""
     folder = tmp_path_factory.mktemp("prometheus")
     metrics = f"127.0.0.1:{free_port(30_200)}"
-    with running_playground("--metrics", metrics) as playground:
+    (folder / "cluster.yaml").write_text(MANIFEST)
+    with running_playground("--metrics", metrics, "-f", str(folder / "cluster.yaml")) as playground:
         ring, web = ring_of(playground), free_port(30_300)
         config = {
             "global": {"scrape_interval": f"{SCRAPED_EVERY_S}s"},
@@ -61,7 +78,7 @@ def use(port):
     """Writes, reads what is there and what is not, and errs. Whoever has another shard's keys says so, which is enough here."""
     requests = "".join(f"SET key{i} value\r\nGET key{i}\r\nGET none{i}\r\nINCR key{i}\r\n" for i in range(100))
     with closing(socket.create_connection(("127.0.0.1", port), timeout=10)) as client:
-        client.sendall(f"{requests}PING end\r\n".encode())
+        client.sendall(f"AUTH secret\r\n{requests}PING end\r\n".encode())
         received = b""
         while b"$3\r\nend\r\n" not in received:
             received = received[-16:] + client.recv(65_536)

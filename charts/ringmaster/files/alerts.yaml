@@ -97,6 +97,16 @@ groups:
           summary: Shard {{ $labels.shard }} of {{ $labels.namespace }}/{{ $labels.cachecluster }} is {{ $value | humanizePercentage }} full. It refuses writes when it is full.
           runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/MemoryFull.md
 
+      - alert: BucketRefuses
+        # A bucket that evicts is a cache at work. One that refuses makes its application fail.
+        expr: |
+          sum by (cluster, namespace, cachecluster, bucket, limit) (rate(ringmaster_bucket_refusals_total[3m])) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The bucket {{ $labels.bucket }} of {{ $labels.namespace }}/{{ $labels.cachecluster }} refuses requests that exceed its {{ $labels.limit }} limit.
+          runbook_url: https://github.com/ringmaster-cache/ringmaster/blob/main/docs/runbooks/BucketRefuses.md
+
       - alert: MemoryPressure
         # At level 1 a member only defragments harder, which clients do not notice. The level may fall back for moments.
         expr: |
