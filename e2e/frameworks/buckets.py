@@ -15,7 +15,9 @@ def password(user: str) -> str:
     return f"{user}-password"
 
 
-def start_with_buckets(start: Callable[..., Any], folder: pathlib.Path, shards: int, **placements: str) -> Any:
+def start_with_buckets(
+    start: Callable[..., Any], folder: pathlib.Path, shards: int, quota: str | None = None, **placements: str
+) -> Any:
     """Returns the playground once all members are in sync. Each keyword names a bucket."""
     cluster = {
         "shards": shards,
@@ -26,7 +28,7 @@ def start_with_buckets(start: Callable[..., Any], folder: pathlib.Path, shards: 
     }
     documents = [resource(API, "CacheCluster", "shared", spec=cluster)]
     for name, placement in placements.items():
-        bucket = {"cluster": "shared", "placement": placement}
+        bucket = {"cluster": "shared", "placement": placement} | ({"memory": quota} if quota else {})
         documents.append(resource(API, "CacheBucket", name, spec=bucket))
     for name in ("default", *placements):
         documents.append(resource("v1", "Secret", name, stringData={"password": password(name)}))

@@ -1,5 +1,6 @@
 """`playground top` finds the busiest and largest keys, and only those who may read them get their names."""
 
+import collections
 import concurrent.futures
 import json
 import re
@@ -14,7 +15,7 @@ from redis.crc import key_slot
 
 @pytest.fixture(scope="module")
 def shared(start_for_module, tmp_path_factory):
-    playground = start_with_buckets(start_for_module, tmp_path_factory.mktemp("top"), 2, jobs="OneShard")
+    playground = start_with_buckets(start_for_module, tmp_path_factory.mktemp("top"), 2, "8Mi", jobs="OneShard")
     client = connect(playground, "default")
     client.mset({f"small:{number}": "x" for number in range(200)} | {b"big\x1b[2J\n\xff": "x" * 500_000})
     connect(playground, "jobs", db=2).rpush("queue", *["job" * 10] * 3_000)
@@ -87,3 +88,24 @@ def test_names_need_the_token_at_a_member_and_the_secret_at_the_page(shared):
 def test_wrong_options_are_explained(shared):
     assert "the cluster has 2, numbered from 0" in shared.attempt("top", "--shard", "2").stderr
     assert "1..=45" in shared.attempt("top", "--seconds", "0").stderr
+
+
+def test_a_bucket_counts_its_evictions_and_refusals(shared):
+    def metrics():
+        """The largest value of each of the bucket's series, at any member."""
+        largest = collections.defaultdict(float)
+        for member in shared.members():
+            text = fetch(f"http://127.0.0.1:{member.http_port}/metrics")[1]
+            for name, limit, value in re.findall(r'ringmaster_bucket_(\w+)\{bucket="jobs"(.*)\} (\S+)', text):
+                largest[name + limit] = max(largest[name + limit], float(value))
+        return largest
+
+    jobs = connect(shared, "jobs", db=3)
+    quota = int(metrics()["max_bytes"])
+    for number in range(30):
+        jobs.set(f"filler:{number}", "x" * (quota // 20))
+    with pytest.raises(redis.exceptions.OutOfMemoryError):
+        jobs.set("huge", "x" * 2 * quota)
+    after = metrics()
+    assert after["evicted_keys_total"] >= 10 and quota / 2 < after["used_bytes"] < 1.1 * quota, after
+    assert [after[f'refusals_total,limit="{limit}"'] for limit in ("memory", "rate")] == [1, 0]

@@ -20,6 +20,7 @@ mod renames;
 mod scripts;
 mod snapshots;
 mod syncs;
+mod top;
 mod usage;
 
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -67,7 +68,7 @@ enum Tenants {
 /// Name, database, tenants and constructor. A workload that flushes has a database to itself.
 type Kind = (&'static str, u8, Tenants, Constructor);
 
-const KINDS: [Kind; 22] = [
+const KINDS: [Kind; 23] = [
     ("copy-checks", 0, Tenants::Ordinary, copy_checks::start),
     ("filler", 0, Tenants::All, filler::start_writer),
     ("reader", 0, Tenants::Random, filler::start_reader),
@@ -90,6 +91,7 @@ const KINDS: [Kind; 22] = [
     ("fresh-reads", 0, Tenants::Random, fresh_reads::start),
     ("exports", 0, Tenants::Ordinary, exports::start),
     ("syncs", 0, Tenants::Random, syncs::start),
+    ("top", 0, Tenants::Ordinary, top::start),
 ];
 
 /// The workloads that never retry a request. A round of crashes has only these, and several clients of each.

@@ -86,8 +86,9 @@ impl Scripts<'_> {
 
 impl Workload for Scripts<'_> {
     fn step(&mut self) -> anyhow::Result<()> {
-        if !self.has_function && !self.client.tenant.is_bucket() {
-            self.has_function = self.load_function()?;
+        // The library is also replaced now and then, as by a deployment.
+        if (!self.has_function || self.rng.gen_ratio(1, 50)) && !self.client.tenant.is_bucket() {
+            self.has_function |= self.load_function()?;
         }
         let mut sent = Vec::new();
         for at in 0..self.sessions.len() {
