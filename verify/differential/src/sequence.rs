@@ -368,6 +368,8 @@ impl<'a> Sequence<'a> {
         for dump in [self.theirs.call_all(&dump)?, self.ours.target().call_all(&dump)?].concat() {
             let restore = |policy: &[u8]| command(&[b"FUNCTION", b"RESTORE", dump.text(), policy]);
             commands.extend([restore(b"FLUSH"), restore(b"REPLACE"), list.clone()]);
+            // As documented, only FUNCTION FLUSH resets the settings of cjson in both servers.
+            commands.extend([command(&[b"FUNCTION", b"FLUSH"]), restore(b"APPEND")]);
         }
         self.run_commands(commands)
     }
