@@ -15,7 +15,7 @@ HOT = [f"hot{number}" for number in range(3)]
 # Requests that are wrong or odd. Each is asked by itself.
 ODD = [
     *["", "bogus", "GET a", "get", "gat", "gat 1", "gat x a", "get " + "k" * 250, "get a " + "k" * 251, "  get   a  b "],
-    *["set a", "set a 0 0", "set a 0 0 -1", "set a 0 0 x", "set a 0 0 1 b c", "set a 0 0 1\r\nabc", "cas a 0 0 1"],
+    *["set a", "set a 0 0", "set a 0 0 -1", "set a 0 0 x", "set a 0 0 1\r\nabc"],
     *["incr a", "incr a x", "incr a -1", "incr a 18446744073709551616", "incr a x noreply", "incr " + "k" * 251 + " 1"],
     *["touch a", "touch a x", "delete", "delete a 0", "delete a 1", "delete a 0 noreply", "delete a b c d", "delete noreply"],
     *["verbosity", "verbosity 0", "verbosity x", "verbosity 0 noreply", "flush_all x", "flush_all 0", "flush_all noreply"],

@@ -65,6 +65,12 @@ def test_replies_are_those_of_memcached(port, memcached):
     assert all(codes[code] > 0 for code in seen.split()), codes
 
 
+@pytest.mark.parametrize("line", ["cas kept 0 0 9", "set kept 0 0 9 b c"])
+def test_the_value_of_a_malformed_request_is_not_executed(port, line):
+    replies = Server(port).ask(f"set kept 0 0 1\r\nx\r\n{line}\r\nflush_all\r\nget kept")
+    assert replies == ["STORED", "CLIENT_ERROR bad command line format", "VALUE kept 0 1", "x", "END"]
+
+
 @pytest.mark.parametrize("language", ["python", "ruby"])
 def test_the_page_s_example(port, program, language):
     page = (HERE.parents[1] / "docs" / "use" / "memcached.md").read_text()
