@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
+use rpds::RedBlackTreeMapSync;
 use serde::{Deserialize, Serialize};
 
 use crate::{Author, Rejection, Ring, Version};
@@ -22,13 +23,35 @@ const NAME_BYTES_MAX: usize = 1 << 10;
 const RULES_BYTES_MAX: usize = 64 << 10;
 const BYTES_MAX: usize = 2 << 20;
 
+/// Versions of the map share what has not changed, so that a change of one user does not copy thousands.
+type UsersByName = RedBlackTreeMapSync<String, RingUser>;
+
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
+#[serde(from = "StoredUsers")]
 pub struct Users {
     /// Raised by every change.
     pub version: Version,
-    /// By name. If `default` is absent, each member uses its own default user. Versions share their unchanged users.
-    pub users: BTreeMap<String, Arc<RingUser>>,
+    /// If `default` is absent, each member uses its own default user.
+    pub users: UsersByName,
+    /// The size of the users that clients have created.
+    #[serde(skip)]
+    of_clients: Size,
+}
+
+#[derive(Deserialize)]
+struct StoredUsers {
+    version: Version,
+    users: UsersByName,
+}
+
+impl From<StoredUsers> for Users {
+    fn from(StoredUsers { version, users }: StoredUsers) -> Self {
+        let mut of_clients = Size::default();
+        for (name, user) in users.iter().filter(|(_, user)| user.author == Author::Client) {
+            of_clients.add(name, &user.rules);
+        }
+        Self { version, users, of_clients }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -97,11 +120,10 @@ impl Users {
             let user = self.users.get(name);
             user.is_some_and(|user| user.rules == *rules && (user.author == *author || *author == Author::Client))
         };
-        let by_resource = self.users.values().filter(|user| user.author == Author::Resource).count();
         users.iter().all(has)
             && match author {
                 Author::Client => deleted.iter().all(|name| !self.users.contains_key(name)),
-                Author::Resource => by_resource == users.len(),
+                Author::Resource => self.users.size().saturating_sub(self.of_clients.count) == users.len(),
             }
     }
 
@@ -111,53 +133,76 @@ impl Users {
         if if_version != self.version {
             return Err(Rejection::StaleVersion { named: if_version, now: self.version });
         }
-        let mut users = self.users.clone();
+        let mut next = Self { version: self.version.next(), ..self.clone() };
+        let mut of_resource = Size::default();
         match author {
-            Author::Resource => users.retain(|_, user| user.author == Author::Client),
+            Author::Resource => {
+                self.users.keys().filter(|name| self.is_of_resource(name)).for_each(|name| next.remove(name));
+            }
             Author::Client => {
                 if let Some(name) = requested.keys().chain(&deleted).find(|name| self.is_of_resource(name)) {
                     return Err(Rejection::SetByResource { name: format!("the user {name}") });
                 }
-                deleted.iter().for_each(|name| drop(users.remove(name)));
+                deleted.iter().for_each(|name| next.remove(name));
             }
         }
-        users.extend(requested.into_iter().map(|(name, rules)| (name, Arc::new(RingUser { rules, author }))));
-        check_size(&users, author)?;
-        Ok(Self { version: self.version.next(), users })
+        requested.keys().for_each(|name| next.remove(name));
+        // Each author has limits of its own, so that users created by clients cannot crowd out the `CacheCluster`'s.
+        let size = if author == Author::Client { &mut next.of_clients } else { &mut of_resource };
+        for (name, rules) in requested {
+            check_user_size(&name, &rules)?;
+            size.add(&name, &rules);
+            next.users.insert_mut(name, RingUser { rules, author });
+        }
+        if size.count > USERS_MAX || size.bytes > BYTES_MAX {
+            let why = format!("there may be {USERS_MAX} users, with {} MiB of names and rules", BYTES_MAX >> 20);
+            return Err(Rejection::BadSettings { why });
+        }
+        Ok(next)
+    }
+
+    fn remove(&mut self, name: &str) {
+        if let Some(user) = self.users.get(name).filter(|user| user.author == Author::Client) {
+            self.of_clients.subtract(name, &user.rules);
+        }
+        self.users.remove_mut(name);
     }
 }
 
-/// Checks the limits for one author's users only, so that users created by clients cannot crowd out the
-/// `CacheCluster`'s.
-fn check_size(users: &BTreeMap<String, Arc<RingUser>>, author: Author) -> Result<(), Rejection> {
-    let mut count = 0_usize;
-    let mut bytes = 0_usize;
-    for (name, user) in users.iter().filter(|(_, user)| user.author == author) {
-        let of_name = json_bytes(name);
-        let of_rules = json_bytes(&user.rules.0);
-        if of_name > NAME_BYTES_MAX || of_rules > RULES_BYTES_MAX {
-            let start: String = name.chars().take(64).collect();
-            let of_rules_max = RULES_BYTES_MAX >> 10;
-            let why = format!(
-                "the name of a user may have {NAME_BYTES_MAX} bytes, and its rules {of_rules_max} KiB: {start} has more"
-            );
-            return Err(Rejection::BadSettings { why });
-        }
-        (count, bytes) = (count.saturating_add(1), bytes.saturating_add(of_name).saturating_add(of_rules));
+/// How many users there are, and the JSON size of their names and rules.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Size {
+    count: usize,
+    bytes: usize,
+}
+
+impl Size {
+    fn add(&mut self, name: &str, rules: &UserRules) {
+        self.count = self.count.saturating_add(1);
+        self.bytes = self.bytes.saturating_add(json_bytes(name)).saturating_add(json_bytes(&rules.0));
     }
-    if count > USERS_MAX || bytes > BYTES_MAX {
-        let why = format!("there may be {USERS_MAX} users, with {} MiB of names and rules", BYTES_MAX >> 20);
-        return Err(Rejection::BadSettings { why });
+
+    fn subtract(&mut self, name: &str, rules: &UserRules) {
+        self.count = self.count.saturating_sub(1);
+        self.bytes = self.bytes.saturating_sub(json_bytes(name)).saturating_sub(json_bytes(&rules.0));
     }
-    Ok(())
+}
+
+fn check_user_size(name: &str, rules: &UserRules) -> Result<(), Rejection> {
+    if json_bytes(name) <= NAME_BYTES_MAX && json_bytes(&rules.0) <= RULES_BYTES_MAX {
+        return Ok(());
+    }
+    let start: String = name.chars().take(64).collect();
+    let of_rules_max = RULES_BYTES_MAX >> 10;
+    let why = format!(
+        "the name of a user may have {NAME_BYTES_MAX} bytes, and its rules {of_rules_max} KiB: {start} has more"
+    );
+    Err(Rejection::BadSettings { why })
 }
 
 /// The length of `text` in JSON, which is how the operator reads the ring. A control character takes six bytes there.
 fn json_bytes(text: &str) -> usize {
-    let is_escaped = |byte: u8| byte.is_ascii_control() | (byte == b'"') | (byte == b'\\');
-    // Few texts have such a byte, and this check takes many bytes at a time.
-    let has_any = text.bytes().fold(false, |has_any, byte| has_any | is_escaped(byte));
-    let escaped = if has_any { text.bytes().filter(|byte| is_escaped(*byte)).count() } else { 0 };
+    let escaped = text.bytes().filter(|byte| byte.is_ascii_control() || matches!(byte, b'"' | b'\\')).count();
     text.len().saturating_add(escaped.saturating_mul(5))
 }
 

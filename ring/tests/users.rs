@@ -139,7 +139,7 @@ fn no_client_ever_changes_a_user_of_the_resource() {
         change.if_version.0 -= u64::from(change.if_version.0 > 0 && below(9) == 0);
         let holds = ring.users.is_unchanged_by(&change);
         let of_resource = |ring: &Ring| {
-            let users = ring.users.users.clone().into_iter();
+            let users = ring.users.users.iter().map(|(name, user)| (name.clone(), user.clone()));
             users.filter(|(_, user)| user.author == Author::Resource).collect::<Vec<_>>()
         };
         match ring.apply(&Command::Users(change.clone())) {
@@ -151,6 +151,8 @@ fn no_client_ever_changes_a_user_of_the_resource() {
                     Author::Client => assert_eq!(of_resource(&next), of_resource(&ring), "{change:?}"),
                     Author::Resource => assert_eq!(of_resource(&next).len(), users.len(), "{change:?}"),
                 }
+                // The sizes that changes keep are those that a reader counts.
+                assert_eq!(next.users, serde_json::from_value(serde_json::json!(next.users)).unwrap());
                 ring = next;
             }
             Err(Rejection::StaleVersion { .. } | Rejection::SetByResource { .. }) => refused += 1,

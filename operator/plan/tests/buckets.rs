@@ -9,7 +9,7 @@ use ringmaster_plan::crd::CacheBucket;
 use ringmaster_plan::{NewMember, Observed, Spec, Timestamp, build};
 use ringmaster_ring::{
     Author, Bucket, BucketUse, Command, Generation, MemberId, MemberStatus, Ring, RingEpoch, RingUser, ShardId,
-    UserRules,
+    UserRules, UsersChange,
 };
 
 const NODES: [(&str, &str); 3] = [("node1", "zone-1"), ("node2", "zone-2"), ("node3", "zone-3")];
@@ -274,15 +274,16 @@ fn the_spec_cannot_open_a_default_user_that_a_client_disabled_while_buckets_exis
     world.environment.user_passwords = Some(Default::default());
     world.settle(60);
     let closed = RingUser { rules: UserRules("off".to_owned()), author: Author::Client };
-    std::sync::Arc::make_mut(&mut world.ring.as_mut().unwrap().users)
-        .users
-        .insert("default".to_owned(), closed.clone().into());
+    let ring = world.ring.take().unwrap();
+    let users = [("default".to_owned(), closed.rules.clone())].into();
+    let change = UsersChange { if_version: ring.users.version, author: Author::Client, users, deleted: [].into() };
+    world.ring = Some(ring.apply(&Command::Users(change)).unwrap());
     let mut fixture = Fixture { observed: world.observed(), services: Vec::new(), now: world.now };
     assert_eq!(fixture.reconcile(&[desired_bucket("shop", "")]), ["True Served"]);
     world.ring = fixture.observed.ring;
     world.cluster.spec.auth = serde_yaml::from_str("{users: [{name: default, rules: 'nopass ~* +@all'}]}").unwrap();
     assert_eq!(world.settle(10).status.state, "BucketsNeedPassword");
-    assert_eq!(world.ring.unwrap().users.users["default"], closed.into());
+    assert_eq!(world.ring.unwrap().users.users["default"], closed);
 }
 
 #[test]

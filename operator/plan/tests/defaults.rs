@@ -234,7 +234,7 @@ fn a_user_is_removed_at_once_although_the_rest_of_the_edit_is_refused() {
         world.environment.user_passwords = Some(passwords.into());
         world.run(3);
         let mut expected = world.ring.as_ref().unwrap().users.users.clone();
-        expected.remove("shop").unwrap();
+        assert!(expected.remove_mut("shop"));
         let users = &mut world.cluster.spec.auth.users;
         users.pop();
         users[1].rules = "+gte".to_owned();

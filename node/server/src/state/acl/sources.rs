@@ -3,12 +3,13 @@
 //! The result is this member's effective users. The ring's users take precedence over local ones. A member with an ACL
 //! file has only that file's users.
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use itertools::EitherOrBoth::{Both, Left, Right};
 use itertools::Itertools;
-use ringmaster_ring::{Author, RingUser, UserRules};
+use ringmaster_ring::{UserRules, Users};
 
 use super::catalog::CommandId;
 use super::denied::DeniedCommands;
@@ -21,18 +22,13 @@ pub(super) type UsersByName = BTreeMap<Vec<u8>, Arc<User>>;
 #[derive(Debug)]
 pub(super) struct Sources {
     own: UsersByName,
-    shared: BTreeMap<Vec<u8>, SharedUser>,
+    /// The users that were parsed from `ring`.
+    shared: UsersByName,
+    ring: Users,
     has_acl_file: bool,
     /// The passwords of `default`, if they come from a file.
     passwords: Option<Vec<PasswordDigest>>,
     pub(super) denied: DeniedCommands,
-}
-
-/// A parsed user from the ring, and the ring entry that it was parsed from.
-#[derive(Debug)]
-struct SharedUser {
-    user: Arc<User>,
-    from: Arc<RingUser>,
 }
 
 impl Default for Sources {
@@ -41,6 +37,7 @@ impl Default for Sources {
         Self {
             own: BTreeMap::from([default]),
             shared: BTreeMap::new(),
+            ring: Users::default(),
             has_acl_file: false,
             passwords: None,
             denied: DeniedCommands::default(),
@@ -56,11 +53,11 @@ impl Sources {
 
     pub(super) fn effective_user(&self, name: &[u8]) -> Option<Arc<User>> {
         let shared = self.shared.get(name).filter(|_| !self.has_acl_file);
-        let mut user = Arc::clone(shared.map(|shared| &shared.user).or_else(|| self.own.get(name))?);
+        let mut user = Arc::clone(shared.or_else(|| self.own.get(name))?);
         // The password file applies unless the `CacheCluster` defines `default` itself. The `CacheCluster` also
         // configures that file, so its own definition takes precedence.
-        if let (DEFAULT, Some(Author::Client), Some(passwords)) =
-            (name, shared.map(|it| it.from.author), &self.passwords)
+        if let (DEFAULT, Some(_), Some(passwords)) = (name, shared, &self.passwords)
+            && !self.ring.is_of_resource("default")
         {
             Arc::make_mut(&mut user).set_passwords(passwords.clone());
         }
@@ -110,27 +107,30 @@ impl Sources {
     }
 
     /// Applies the users from the ring, and returns the names of those that have changed.
-    pub(super) fn set_ring_users(&mut self, users: &ringmaster_ring::Users) -> Vec<Vec<u8>> {
-        // There may be thousands of users, and most are unchanged. Both maps have the same order.
-        let pairs =
-            self.shared.iter().merge_join_by(&users.users, |(old, _), (new, _)| old.as_slice().cmp(new.as_bytes()));
-        let changes = pairs.filter_map(|pair| match pair {
-            Both((_, old), (_, new)) if old.from == *new => None,
-            Both(_, (name, new)) | Right((name, new)) => {
-                let user = SharedUser { user: Arc::new(read(name, &new.rules)), from: Arc::clone(new) };
-                Some((name.clone().into_bytes(), Some(user)))
-            }
-            Left((name, _)) => Some((name.clone(), None)),
-        });
+    pub(super) fn set_ring_users(&mut self, users: &Users) -> Vec<Vec<u8>> {
+        let former = std::mem::replace(&mut self.ring, users.clone());
+        // There may be thousands of users. Those that both versions share are recognized by their addresses.
+        let order = |(old, _): &(&String, _), (new, _): &(&String, _)| match std::ptr::eq(*old, *new) {
+            true => Ordering::Equal,
+            false => old.cmp(new),
+        };
         let mut names = Vec::new();
-        for (name, user) in changes.collect::<Vec<_>>() {
-            if user.is_some() && !self.has_acl_file && name != DEFAULT {
-                // Drop the local copy of a user that is now in the ring, so that deleting it from the ring deletes it here.
-                self.own.remove(&name);
+        for pair in former.users.iter().merge_join_by(&users.users, order) {
+            match pair {
+                Both((_, old), (_, new)) if std::ptr::eq(old, new) || old == new => {}
+                Both(_, (name, new)) | Right((name, new)) => {
+                    if !self.has_acl_file && name.as_bytes() != DEFAULT {
+                        // Drop the local copy, so that deleting the user from the ring deletes it here.
+                        self.own.remove(name.as_bytes());
+                    }
+                    self.shared.insert(name.clone().into_bytes(), Arc::new(read(name, &new.rules)));
+                    names.push(name.clone().into_bytes());
+                }
+                Left((name, _)) => {
+                    self.shared.remove(name.as_bytes());
+                    names.push(name.clone().into_bytes());
+                }
             }
-            self.shared.remove(&name);
-            self.shared.extend(user.map(|user| (name.clone(), user)));
-            names.push(name);
         }
         names
     }
@@ -215,15 +215,17 @@ pub(super) fn to_ring_user(user: &User) -> Option<(String, UserRules)> {
 
 #[cfg(test)]
 mod tests {
-    use ringmaster_ring::Users;
+    use ringmaster_ring::{Author, RingUser};
 
     use super::*;
     use crate::state::acl::user::digest;
 
     fn shared(users: &[(&str, &str, Author)]) -> Users {
-        let user = |rules: &str, author| RingUser { rules: UserRules(rules.to_owned()), author };
-        let users = users.iter().map(|(name, rules, author)| ((*name).to_owned(), user(rules, *author).into()));
-        Users { users: users.collect(), ..Users::default() }
+        let mut all = Users::default();
+        for &(name, rules, author) in users {
+            all.users.insert_mut(name.to_owned(), RingUser { rules: UserRules(rules.to_owned()), author });
+        }
+        all
     }
 
     fn admits(sources: &Sources, name: &str, password: &str) -> bool {

@@ -30,7 +30,7 @@ pub(crate) fn effective_spec(observed: &Observed, spec: Spec) -> Spec {
 
 /// A user of the ring, unless a client created it.
 pub(crate) fn of_resource<'a>(ring: &'a Ring, name: &str) -> Option<&'a RingUser> {
-    ring.users.users.get(name).map(|user| &**user).filter(|user| user.author == Author::Resource)
+    ring.users.users.get(name).filter(|user| user.author == Author::Resource)
 }
 
 /// Whether `default` keeps its password although the spec removes it. Otherwise any client could monitor and flush all
@@ -39,8 +39,7 @@ pub(crate) fn is_kept_for_buckets(view: &View<'_>, ring: &Ring) -> bool {
     let spec = &view.observed.cluster.spec;
     let has_password = |user: &RingUser| !needs_no_password(&user.rules.0);
     // A user that the spec lists overrides a client's changes to that user.
-    let by_client =
-        spec.auth.listed_default().is_some() && ring.users.users.get(DEFAULT).is_some_and(|user| has_password(user));
+    let by_client = spec.auth.listed_default().is_some() && ring.users.users.get(DEFAULT).is_some_and(has_password);
     let is_closed = of_resource(ring, DEFAULT).map_or(view.spec.password.is_some() || by_client, has_password);
     !ring.buckets.is_empty() && spec.admits_anyone() && is_closed
 }
