@@ -97,4 +97,12 @@ fn variables_and_settings_last_until_their_owner_is_replaced_or_flushed() {
     assert_eq!(client.ask("EVAL return(cjson.encode_number_precision(2)) 0"), "2");
     let replies = [price, "FCALL price 0", "SCRIPT FLUSH", price].map(|request| client.ask(request));
     assert_eq!(replies, ["1.2e+03", "1234.56", "OK", "1234.56"]);
+
+    let rounding =
+        "#!lua name=tally\nredis.register_function('round', function() cjson.encode_number_precision(2) end)";
+    assert_eq!(load(&mut client, rounding), "tally");
+    for request in ["FCALL round 0", "FUNCTION DELETE tally", "FUNCTION DELETE counter", "FUNCTION FLUSH"] {
+        assert!(!client.ask(request).contains("ERR"), "{request}");
+    }
+    assert_eq!([load(&mut client, tally), client.ask("FCALL price 0")], ["tally", "1234.56"]);
 }

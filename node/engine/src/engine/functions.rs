@@ -1,7 +1,7 @@
 //! Executes changes to the function libraries, and logs them.
 
 use super::{Ctx, Engine, ExecOutcome, QueuedScript, Txn};
-use crate::libraries::{Libraries, LibraryChange};
+use crate::libraries::LibraryChange;
 use crate::record::Effect;
 use crate::resp::ReplyBuf;
 
@@ -18,11 +18,7 @@ impl Engine {
         if let Err(error) = self.check_room_for_code(self.libraries.growth(change)) {
             return reply.error(error);
         }
-        let mut changes = change.encode();
-        if self.libraries.is_empty() {
-            changes.retain(|change| change != Libraries::FLUSH);
-        }
-        for change in &changes {
+        for change in &change.encode() {
             // Apply the change before its record is appended, so that a keyspace scan finds it in the libraries or in
             // the log.
             let applied = self.libraries.apply(change);
