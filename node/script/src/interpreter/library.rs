@@ -95,10 +95,17 @@ impl Interpreter {
     }
 
     fn load(&self, code: &[u8], host: &mut dyn Host) -> std::result::Result<(Vec<Function>, Library), String> {
-        // A former version of the library may take the room that this one needs.
-        if self.lua.used_memory() > self.state.memory_bytes_max / 4 {
+        self.run_library(code, host).or_else(|error| {
+            if !error.contains("not enough memory") {
+                return Err(error);
+            }
+            // A former version of the library may take the room that this one needs.
             self.collect();
-        }
+            self.run_library(code, host)
+        })
+    }
+
+    fn run_library(&self, code: &[u8], host: &mut dyn Host) -> std::result::Result<(Vec<Function>, Library), String> {
         let end = code.iter().position(|byte| *byte == b'\n').unwrap_or(0);
         // Text only, because crafted bytecode can break out of the sandbox.
         let chunk = self.lua.load(code.get(end..).unwrap_or_default());
