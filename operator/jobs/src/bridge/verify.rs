@@ -201,13 +201,12 @@ async fn fingerprints(
     let mut all = Vec::new();
     for batch in batches {
         let dumps = server.dump(batch).await?;
-        let names: Vec<_> = batch.iter().map(|key| key.name.clone()).collect();
-        let digest = move |(name, dump): (Vec<u8>, Option<Dump>)| {
-            dump.map_or(Ok(None), |dump| Fingerprint::of_dump(&name, &dump.payload, dump.expires_at, now))
+        let digest = move |(KeyName { db, name }, dump): (KeyName, Option<Dump>)| {
+            let found = dump.map_or(Ok(None), |dump| Fingerprint::of_dump(&name, &dump.payload, dump.expires_at, now));
+            found.map_err(|error| Failure::new(error.reason(), format!("in database {db}, {error}")))
         };
-        all.extend(
-            blocking(move || Ok(names.into_iter().zip(dumps).map(digest).collect::<Result<Vec<_>, _>>()?)).await?,
-        );
+        let keys = batch.to_vec();
+        all.extend(blocking(move || keys.into_iter().zip(dumps).map(digest).collect::<Result<Vec<_>, _>>()).await?);
     }
     Ok(all)
 }
