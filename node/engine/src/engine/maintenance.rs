@@ -145,20 +145,13 @@ impl Engine {
         let mut record =
             if lane.record.is_empty() { std::mem::take(&mut lane.record) } else { RecordWriter::default() };
         let mut unreported = Unreported::default();
-        for key @ Key { db, bytes, .. } in keys {
+        for key in keys {
             counter.fetch_add(1, Ordering::Relaxed);
             if self.notifier.is_on() {
-                unreported.push(&KeyChange {
-                    db,
-                    key: Some(bytes),
-                    cause,
-                    event: KeyEvent::Del,
-                    is_deleted: true,
-                    is_muted: false,
-                });
+                unreported.push(&KeyChange::removal(&key, cause));
             }
             if lane.apply(&key, &Change::Del, now).is_ok() {
-                record.push(&Effect::Keyed { db, key: bytes, change: Change::Del });
+                record.push(&Effect::Keyed { db: key.db, key: key.bytes, change: Change::Del });
             }
             // No execution may follow in this lane, and a consumer group's readers must learn that it is gone.
             lane.waiting.awaited(&key).into_iter().for_each(|name| self.waiter_retries.schedule(name));
@@ -202,9 +195,7 @@ impl Engine {
             if self.notifier.is_on() && !fields.is_empty() {
                 let event = KeyEvent::Remove { at_start: false };
                 let is_deleted = lane.entry(&key).is_none();
-                let change =
-                    KeyChange { db: *db, key: Some(name), cause: Cause::Expired, event, is_deleted, is_muted: false };
-                self.notifier.notify_one(change, lane.last_seq);
+                self.notifier.notify_one(KeyChange::new(&key, Cause::Expired, event, is_deleted), lane.last_seq);
             }
             lane.reschedule_expiry(&key);
         }

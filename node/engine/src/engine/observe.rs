@@ -32,7 +32,16 @@ pub struct KeyChange<'a> {
     pub is_muted: bool,
 }
 
-impl KeyChange<'_> {
+impl<'a> KeyChange<'a> {
+    pub(crate) fn new(key: &Key<'a>, cause: Cause, event: KeyEvent, is_deleted: bool) -> Self {
+        Self { db: key.db, key: Some(key.bytes), cause, event, is_deleted, is_muted: false }
+    }
+
+    /// The removal of a key.
+    pub(crate) fn removal(key: &Key<'a>, cause: Cause) -> Self {
+        Self::new(key, cause, KeyEvent::Del, true)
+    }
+
     /// The removal of all keys of one database, or of all databases.
     pub(crate) fn all_keys(db: Option<Database>, cause: Cause) -> Self {
         Self {
@@ -104,7 +113,7 @@ impl Unreported {
         if is_standalone || self.bytes() < MISS_BYTES_MAX {
             let cause = Cause::Command(command);
             let event = KeyEvent::Miss;
-            self.push(&KeyChange { db: key.db, key: Some(key.bytes), cause, event, is_deleted: true, is_muted: false });
+            self.push(&KeyChange::new(key, cause, event, true));
         }
     }
 

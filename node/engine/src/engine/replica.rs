@@ -243,13 +243,8 @@ impl Engine {
                     }
                     if let Some(after) = reported_after.filter(|_| change.is_observable()) {
                         let is_deleted = lane.entry(&key).is_none();
-                        let db = key.db;
-                        let key = Some(key.bytes);
-                        let event = KeyEvent::of(&change);
-                        self.notifier.notify_one(
-                            KeyChange { db, key, cause: Cause::Primary, event, is_deleted, is_muted: false },
-                            after,
-                        );
+                        self.notifier
+                            .notify_one(KeyChange::new(&key, Cause::Primary, KeyEvent::of(&change), is_deleted), after);
                     }
                 }
             }

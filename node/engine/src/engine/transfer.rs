@@ -130,13 +130,10 @@ impl Engine {
         target.put(&to, entry, now);
         if let Some(after) = reported_after {
             let deleted = (!is_copy).then_some((from, Change::Del));
-            for (Key { db, bytes, .. }, change) in deleted.into_iter().chain([(to, REPLACED)]) {
+            for (key, change) in deleted.into_iter().chain([(to, REPLACED)]) {
                 let event = KeyEvent::of(&change);
                 let is_deleted = change == Change::Del;
-                self.notifier.notify_one(
-                    KeyChange { db, key: Some(bytes), cause: Cause::Primary, event, is_deleted, is_muted: false },
-                    after,
-                );
+                self.notifier.notify_one(KeyChange::new(&key, Cause::Primary, event, is_deleted), after);
             }
         }
         Ok(())

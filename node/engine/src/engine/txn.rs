@@ -256,17 +256,7 @@ impl<'e> Txn<'e> {
         if lane.may_have_expired(now) && lane.entry(key).is_some_and(|entry| entry.is_expired(now)) {
             self.engine.removals.expired.fetch_add(1, Ordering::Relaxed);
             if self.engine.notifier.is_on() {
-                let db = key.db;
-                let cause = Cause::Expired;
-                let event = KeyEvent::Del;
-                self.unreported.push(&KeyChange {
-                    db,
-                    key: Some(key.bytes),
-                    cause,
-                    event,
-                    is_deleted: true,
-                    is_muted: false,
-                });
+                self.unreported.push(&KeyChange::removal(key, Cause::Expired));
             }
             if !change.is_put() {
                 self.write(key, &Change::Del);
@@ -605,15 +595,7 @@ impl<'e> Txn<'e> {
             _ => return,
         };
         self.last_event = Some((key.bytes.into(), event));
-        let cause = Cause::Command(self.command);
-        self.unreported.push(&KeyChange {
-            db: key.db,
-            key: Some(key.bytes),
-            cause,
-            event,
-            is_deleted,
-            is_muted: false,
-        });
+        self.unreported.push(&KeyChange::new(key, Cause::Command(self.command), event, is_deleted));
     }
 
     #[inline]
