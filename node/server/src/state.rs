@@ -15,7 +15,7 @@ pub(crate) mod handovers;
 pub(crate) mod last_call;
 pub(crate) mod latency;
 pub(crate) mod limits;
-mod log_budget;
+pub(crate) mod log_budget;
 pub(crate) mod long_requests;
 pub(crate) mod longest;
 pub(crate) mod mail;

@@ -8,9 +8,7 @@ use crate::state::Shared;
 use crate::state::audit::{Action, Entry};
 use crate::state::command_log::redacted;
 use crate::state::flush::{Flush, is_flush};
-
-/// Longer user names and commands are cut off.
-const TEXT_BYTES_MAX: usize = 256;
+use crate::state::log_budget::{EXCERPT_BYTES, excerpt};
 
 /// Logs the flushes of one request, which may be a transaction or a script.
 #[cold]
@@ -48,18 +46,13 @@ pub(super) fn run_and_log(
         ("acl", "SETUSER" | "DELUSER" | "LOAD") => Action::ChangeUsers,
         _ => return outcome,
     };
-    let words: Vec<&[u8]> = redacted(call.spec, call.args).take(TEXT_BYTES_MAX).map(cut).collect();
-    log(&call.thread.shared, call.session, action, &words.join(&b' '));
+    let words: Vec<_> = redacted(call.spec, call.args).take(EXCERPT_BYTES).map(excerpt).collect();
+    log(&call.thread.shared, call.session, action, words.join(" ").as_bytes());
     outcome
 }
 
 pub(super) fn log(shared: &Shared, session: &Session, action: Action, command: &[u8]) {
-    let [command, user] =
-        [command, session.identity.user().name()].map(|it| String::from_utf8_lossy(cut(it)).into_owned());
+    let [command, user] = [command, session.identity.user().name()].map(|it| excerpt(it).into_owned());
     let addr = session.client.sender().addr;
     shared.audit.record(Entry { action, command, user, addr }, wall_now_ms());
-}
-
-fn cut(text: &[u8]) -> &[u8] {
-    text.get(..TEXT_BYTES_MAX).unwrap_or(text)
 }

@@ -42,17 +42,14 @@ impl DispatchResult<'_> {
         if matches!(self.spec.handler, Handler::Session(SessionCommand::Multi | SessionCommand::Watch))
             && let Some(error) = error_in(self.replied)
         {
-            return count_refusal(thread, self.id, error);
+            return count_refusal(thread, session.db, self.id, error);
         }
         if !self.is_counted_here(session.peer) {
             return command.skip();
         }
         thread.counters.commands().add(1);
         thread.counters.add_lookups(session.db.bucket(), self.lookups);
-        let error = error_in(self.replied).inspect(|error| {
-            count_error(thread, error);
-            count_bucket_refusal(thread, session.db, error);
-        });
+        let error = error_in(self.replied).inspect(|error| count_failure(thread, session.db, error));
         command.count(error, self.took.map(|took| u64::try_from(took.as_nanos()).unwrap_or(u64::MAX)));
         if self.is_observed {
             let Self { id, spec, args, reply_bytes, took, .. } = self;
@@ -89,9 +86,10 @@ pub(crate) fn count_error(thread: &Thread, error: &[u8]) {
     thread.shared.stats.record_error(error);
 }
 
-/// Counts an error as a refusal by a bucket's limit, if it is one.
+/// Counts a request's error, also as a refusal by a bucket's limit if it is one.
 #[cold]
-pub(crate) fn count_bucket_refusal(thread: &Thread, db: Database, error: &[u8]) {
+fn count_failure(thread: &Thread, db: Database, error: &[u8]) {
+    count_error(thread, error);
     let refusal = match error.strip_prefix(b"-").unwrap_or(error).split(|byte| *byte == b' ').next() {
         Some(b"OOM") => Refusal::Memory,
         Some(b"EXECABORT") if error.windows(b": OOM ".len()).any(|part| part == b": OOM ") => Refusal::Memory,
@@ -103,9 +101,9 @@ pub(crate) fn count_bucket_refusal(thread: &Thread, db: Database, error: &[u8]) 
 
 /// Counts a request that was refused before it ran.
 #[cold]
-pub(crate) fn count_refusal(thread: &Thread, id: CommandId, error: &[u8]) {
+pub(crate) fn count_refusal(thread: &Thread, db: Database, id: CommandId, error: &[u8]) {
     thread.counters.commands().add(1);
-    count_error(thread, error);
+    count_failure(thread, db, error);
     if let Some(command) = thread.counters.of_command(id) {
         command.reject(error);
     }
@@ -122,10 +120,7 @@ pub(crate) fn count_end_of_wait(thread: &Thread, client: &Client, reply: &[u8]) 
 
 /// Counts a command that EXEC has executed.
 pub(crate) fn count_queued(thread: &Thread, db: Database, args: &[&[u8]], reply: &[u8]) {
-    let error = error_in(reply).inspect(|error| {
-        count_error(thread, error);
-        count_bucket_refusal(thread, db, error);
-    });
+    let error = error_in(reply).inspect(|error| count_failure(thread, db, error));
     if let Some(spec) = args.first().and_then(|name| lookup(name)) {
         let id = CommandId::of_request(spec, args);
         NestedCalls { id, calls: 1, failed: error.is_some().into(), rejected: 0 }.count(thread);

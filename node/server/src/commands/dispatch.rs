@@ -12,7 +12,7 @@ use ringmaster_replica::{Access, Mono};
 use ringmaster_runtime::env::boot_now;
 use ringmaster_runtime::wire;
 
-use super::counting::{DispatchResult, count_bucket_refusal, count_error, count_refusal};
+use super::counting::{DispatchResult, count_error, count_refusal};
 use super::data::execute_data;
 use super::diversion::Diversion;
 use super::logging::{feed_monitors, log_duration, log_sizes, may_be_slow};
@@ -156,7 +156,7 @@ impl<'a> Request<'a> {
         }
         let outcome = queue_command(thread, session, spec, args, moment, reply);
         if let Some(error @ [b'-', ..]) = reply.as_bytes().get(mark..) {
-            count_refusal(thread, id, error);
+            count_refusal(thread, session.db, id, error);
         }
         outcome
     }
@@ -328,9 +328,8 @@ fn answer_unknown(thread: &Thread, session: &mut Session, args: &[&[u8]], reply:
 /// Refuses a request that no member would execute. If the client has begun a transaction, the transaction is discarded.
 #[cold]
 fn refuse(thread: &Thread, session: &mut Session, id: CommandId, error: &str, reply: &mut ReplyBuf) -> RequestOutcome {
-    count_bucket_refusal(thread, session.db, error.as_bytes());
     session.refuse_transaction();
-    count_refusal(thread, id, error.as_bytes());
+    count_refusal(thread, session.db, id, error.as_bytes());
     reply.error(error);
     RequestOutcome::Replied
 }

@@ -38,8 +38,7 @@ pub struct AuditLog {
 impl AuditLog {
     pub(crate) fn record(&self, entry: Entry, unix_ms: u64) {
         let Entry { action, command, user, addr } = &entry;
-        let admitted = self.budget.lock().admit((*action, user.clone(), addr.ip()), unix_ms);
-        if let Some(omitted) = admitted {
+        if let Some(omitted) = self.admit(&entry, unix_ms) {
             let what = match action {
                 Action::Flush => "a client flushed keys",
                 Action::ChangeSettings => "a client changed settings",
@@ -54,6 +53,10 @@ impl AuditLog {
                 flushes.push(report);
             }
         }
+    }
+
+    fn admit(&self, Entry { action, user, addr, .. }: &Entry, unix_ms: u64) -> Option<u64> {
+        self.budget.lock().admit((*action, user.clone(), addr.ip()), unix_ms)
     }
 
     #[must_use]
@@ -72,13 +75,23 @@ impl AuditLog {
 mod tests {
     use super::*;
 
+    fn flush_by(user: usize, port: u16) -> Entry {
+        let addr = ([127, 0, 0, 1], port).into();
+        Entry { action: Action::Flush, command: "FLUSHALL".to_owned(), user: user.to_string(), addr }
+    }
+
+    #[test]
+    fn the_connections_of_a_client_share_their_lines_and_its_actions_do_not() {
+        let log = AuditLog::default();
+        assert_eq!((0..1_000).filter_map(|port| log.admit(&flush_by(0, port), 0)).count(), 100);
+        assert_eq!(log.admit(&Entry { action: Action::ChangeUsers, ..flush_by(0, 0) }, 0), Some(900));
+        assert_eq!((1..5_000).filter_map(|user| log.admit(&flush_by(user, 0), 0)).count(), 2_000 - 101);
+    }
+
     #[test]
     fn many_clients_get_a_bounded_number_of_reports() {
         let log = AuditLog::default();
-        for user in (0..5_000).map(|user| user.to_string()) {
-            let addr = ([127, 0, 0, 1], 1).into();
-            log.record(Entry { action: Action::Flush, command: "FLUSHALL".to_owned(), user, addr }, 0);
-        }
+        (0..5_000).for_each(|user| log.record(flush_by(user, 0), 0));
         assert_eq!(log.take_flushes().len(), REPORTS_MAX);
         assert!(!log.has_flushes());
     }

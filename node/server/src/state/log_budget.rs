@@ -1,9 +1,16 @@
-//! Limits how many lines clients can make a member log. One client in a loop hides no other.
+//! Limits how much clients can make a member log. One client in a loop hides no other.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 /// The limits apply to periods of this length.
 const PERIOD_MS: u64 = 60_000;
+pub(crate) const EXCERPT_BYTES: usize = 256;
+
+/// The start of a name or a command.
+pub(crate) fn excerpt(text: &[u8]) -> Cow<'_, str> {
+    String::from_utf8_lossy(text.get(..EXCERPT_BYTES).unwrap_or(text))
+}
 
 /// Admits `SOURCE_LINES_MAX` lines for each source, and `LINES_MAX` in all.
 #[derive(Debug)]

@@ -4,7 +4,7 @@
 //! before EXEC, the transaction is redirected as a whole. A read-only transaction can be rerun from its queue, like any
 //! read.
 
-mod early_settings;
+mod early_commands;
 pub(super) mod forwarded;
 mod proxied;
 
@@ -22,7 +22,7 @@ use ringmaster_replica::{Access, Admission};
 use ringmaster_ring::{Database, ShardEpoch, Slot};
 use ringmaster_runtime::env::boot_now;
 
-use self::early_settings::EarlySettings;
+use self::early_commands::{EarlySettings, precompute_replies};
 use super::{Call, RequestOutcome, RerunKind, Session};
 use crate::commands::counting::count_queued;
 use crate::commands::diversion::Diversion;
@@ -640,59 +640,6 @@ fn recheck_permissions<'a>(
         }
     }
     denials
-}
-
-/// Whether a session command runs at its position in the transaction. Such a command has an effect that must not happen
-/// if the transaction is not executed. It never locks lanes, since the transaction holds some by then. The replies to
-/// all other session commands are computed beforehand.
-fn runs_in_order(command: SessionCommand, args: &[&[u8]]) -> bool {
-    use SessionCommand::{
-        Client, Psubscribe, Publish, Punsubscribe, Select, Spublish, Ssubscribe, Subscribe, Sunsubscribe, Unsubscribe,
-    };
-    match command {
-        // CLIENT TRACKING has to wait until no command is running in any lane.
-        Client => !args.get(1).is_some_and(|name| name.eq_ignore_ascii_case(b"tracking")),
-        Psubscribe | Publish | Punsubscribe | Select | Spublish | Ssubscribe | Subscribe | Sunsubscribe
-        | Unsubscribe => true,
-        _ => false,
-    }
-}
-
-/// Returns one entry per session command that does not involve scripts: its reply, if that must be computed before
-/// lanes are locked.
-fn precompute_replies(
-    thread: &Thread,
-    session: &mut Session,
-    queued: &[TxnCommand<'_>],
-    (mut denials, settings): (BTreeMap<usize, String>, &mut EarlySettings<'_>),
-    moment: Moment,
-    reply: &ReplyBuf,
-) -> Vec<Option<Vec<u8>>> {
-    let mut precomputed = Vec::new();
-    let mut room = reply.room();
-    for (at, queued) in queued.iter().enumerate() {
-        let Handler::Session(command) = queued.spec.handler else { continue };
-        let is_about_scripts = matches!(command, SessionCommand::Script | SessionCommand::Function);
-        if queued.spec.flags.has(Flags::SCRIPT) || is_about_scripts {
-            continue;
-        }
-        // If the replies are too long in total, the connection is closed, as for any reply of that length.
-        let mut answer = ReplyBuf::new(reply.protocol());
-        answer.limit(room);
-        if let Some(denial) = denials.remove(&at) {
-            answer.error(&denial);
-            precomputed.push(Some(answer.take()));
-        } else if runs_in_order(command, queued.args) {
-            precomputed.push(None);
-        } else {
-            session.request.in_transaction = true;
-            settings.watch((at, command), || run_session_command(thread, session, queued, moment, &mut answer));
-            session.request.in_transaction = false;
-            room = room.saturating_sub(answer.len());
-            precomputed.push(Some(answer.take()));
-        }
-    }
-    precomputed
 }
 
 /// Executes a transaction's session command that does not involve scripts.
