@@ -82,6 +82,7 @@ def test_top_names_the_prefix_that_fills_the_cache(cache, style, size, ttl):
 
 
 def test_top_and_the_log_name_the_client_with_a_slow_command(cache):
+    connect(cache, "reports").config_set("slowlog-log-slower-than", 1_000)
     connect(cache, "reports").rpush("rows\x1b[2J\n", *range(100_000))
     tables = top_while(
         cache, lambda client: client.sort("rows\x1b[2J\n", start=0, num=99_999, alpha=True, store="{rows\x1b[2J\n}")

@@ -217,6 +217,16 @@ fn it_exits_rather_than_discard_data_and_serves_it_after_a_repair() {
 }
 
 #[test]
+fn it_exits_rather_than_hide_the_keys_of_a_database() {
+    let dir = TempDir::new().unwrap();
+    let server = Server::start(&[&dir_flag(&dir), "--sync=always"]);
+    redis::pipe().cmd("SELECT").arg(9).set("key", 1).exec(&mut server.client()).unwrap();
+    drop(server);
+    let (status, message) = failure(&["redis-server", "--databases", "4", "--appendonly", "yes", &dir_flag(&dir)]);
+    assert!(status == Some(1) && message.contains("database 9 has keys"), "{message}");
+}
+
+#[test]
 fn a_second_server_on_the_same_folder_exits() {
     let dir = TempDir::new().unwrap();
     let first = Server::start(&[&dir_flag(&dir)]);
