@@ -10,6 +10,7 @@
 //! | `$n`, `$h` | the size, and half of it |
 //! | `$v` | as many letters as the size |
 //! | `~` | a space within an argument |
+//! | `$header`, `$newline`, `$padding` | `#!lua`, a line break, and 190 letters |
 //! | `$dump` | the server's own reply to `DUMP a` |
 //! | `$script`, `$sha`, `$library` | a script that reads its key, its SHA-1, and the same as the function `read` |
 
@@ -114,6 +115,7 @@ fn expand_word(word: &str, size: usize, dump: &[u8]) -> Vec<u8> {
         "$library" => LIBRARY.into(),
         _ if !word.contains(['$', '~']) => word.into(),
         _ => {
+            let word = word.replace("$header", "#!lua").replace("$newline", "\n").replace("$padding", &letters(190));
             let word = word.replace('~', " ").replace("$n", &size.to_string()).replace("$h", &(size / 2).to_string());
             if word.contains("$v") { word.replace("$v", &letters(size)) } else { word }.into()
         }
