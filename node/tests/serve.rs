@@ -23,6 +23,7 @@ mod gating;
 mod handover_forwarding;
 mod harness;
 mod http_api;
+mod in_place;
 mod limits;
 mod long_requests;
 mod memcached;

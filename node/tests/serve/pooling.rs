@@ -143,7 +143,8 @@ fn scripts_at_the_proxy_port_are_pipelined_on_kept_connections() {
     for number in 0..100 {
         assert_eq!(eval(&mut client, INCR, &[&format!("rate:{number}")]), "1");
     }
-    assert_eq!(info(&mut client, "total_connections_received") - before, 3);
+    // One to each of the other primaries.
+    assert_eq!(info(&mut client, "total_connections_received") - before, 2);
 
     // The key `a` is in the last shard. Its paused primary receives all scripts before it answers any.
     let mut primary = Client::connect(cluster.primary_of(ShardId(2)).port());

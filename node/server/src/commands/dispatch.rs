@@ -75,7 +75,7 @@ pub(crate) fn request(
         session.peer.is_at_replica = !thread.shared.gate.is_primary() && proxying::can_use_pool(thread, session);
     }
     let spec = args.first().and_then(|name| lookup(name));
-    if session.peer.needs_proxy() && own_copy::must_wait(session, spec, args) {
+    if session.peer.needs_proxy() && own_copy::must_wait(session, spec, args, moment.now) {
         return RequestOutcome::Parked;
     }
     let Some(spec) = spec else { return answer_unknown(thread, session, args, reply) };

@@ -86,6 +86,10 @@ impl Diversion {
 
     /// Routes a request to the primary of `slot`: forwards it for a while after a handover, and otherwise redirects.
     pub(crate) fn to_primary(thread: &Thread, session: &Session, slot: Slot) -> Self {
+        if session.peer.at_proxy_port {
+            // The request was to run in place. It is proxied once the ring names the next primary.
+            return Self::Park;
+        }
         let topology = thread.rings.newest();
         let is_me = |owner: &Owner| owner.primary == thread.shared.holder;
         if session.peer.is_forwarded

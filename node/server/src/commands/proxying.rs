@@ -1,8 +1,8 @@
 //! Proxies the requests of a client that sees the cluster as one server: at the proxy port, or with cluster mode off.
 //!
-//! Apart from the reads in [`own_copy`](super::own_copy), the proxy port accesses no data directly, even if this member
-//! is the primary. A client's requests to one shard therefore use the same upstream connection, and stay in order. A
-//! request whose effect reaches beyond one shard waits for the requests before it.
+//! While requests are in flight, a later one for the same shard is proxied too, even if this member is the primary, so
+//! that they stay in order. A request whose effect reaches beyond one shard waits for the requests before it.
+//! [`own_copy`] decides what this member executes itself.
 
 mod members;
 mod one_server;
@@ -20,6 +20,7 @@ use ringmaster_runtime::feed::Barrier;
 
 use super::diversion::{Diversion, NO_RING};
 use super::logging::needs_sender;
+use super::own_copy::{self, InPlace};
 use super::session::{Call, RequestOutcome, Session};
 use crate::proxy::merge::Join;
 use crate::proxy::pool::{ClientSettings, Pool};
@@ -53,8 +54,10 @@ pub(super) enum Transport {
 #[derive(Debug, Default)]
 pub(crate) struct ProxyState {
     caller: Option<Rc<Caller>>,
+    has_forwarded: bool,
     settings: Option<Rc<ClientSettings>>,
     pub(crate) written: Written,
+    pub(crate) in_place: InPlace,
     /// Whether to close the connection after the reply to the current request.
     pub(crate) closes_after_reply: bool,
     /// Opens once the other members have registered the client's subscriptions. Later requests wait for it, because
@@ -68,10 +71,14 @@ impl ProxyState {
     }
 
     pub(super) fn caller_for(&mut self, thread: &Thread, client: &Arc<Client>) -> &Rc<Caller> {
-        self.caller.get_or_insert_with(|| {
+        if !std::mem::replace(&mut self.has_forwarded, true) {
             thread.counters.forwarded().add(1);
-            Caller::new(Arc::clone(client))
-        })
+        }
+        self.ensure_caller(client)
+    }
+
+    fn ensure_caller(&mut self, client: &Arc<Client>) -> &Rc<Caller> {
+        self.caller.get_or_insert_with(|| Caller::new(Arc::clone(client)))
     }
 
     /// Records the slot of a write, which the next WAIT has to cover.
@@ -114,7 +121,22 @@ pub(super) fn plan(call: Call<'_>, protocol: Protocol) -> Result<Option<PooledPl
     let topology = thread.rings.newest();
     let request = TxnCommand { spec, args };
     let transport = match topology.as_deref() {
-        topology if session.peer.at_proxy_port => transport(thread, session, request, topology),
+        topology if session.peer.at_proxy_port => {
+            let mode = ClientMode::Proxy { is_sharded: topology.is_none_or(Topology::is_sharded) };
+            let route = route(mode, session.db, spec, args);
+            if let (Route::Primary(slot), Some(topology)) = (route, topology)
+                && !is_blocking(spec, args)
+                && own_copy::runs_in_place(thread, session, (spec, slot), topology, now)
+            {
+                if !is_repeatable(request) {
+                    session.proxy.record_write(topology, slot);
+                    session.proxy.ensure_caller(&session.client).first_losses(&topology.ring);
+                }
+                session.proxy.in_place.was_last = true;
+                return Ok(None);
+            }
+            transport(thread, session, (request, route), topology)
+        }
         Some(topology) if one_server::has_pool(thread, topology) => {
             one_server::transport(thread, session, request, topology)
         }
@@ -122,6 +144,7 @@ pub(super) fn plan(call: Call<'_>, protocol: Protocol) -> Result<Option<PooledPl
     };
     // An earlier read may have to be executed again, and an earlier write may turn out to be lost.
     if session.request.follows_gated_reply && transport.is_some() {
+        session.proxy.in_place.record_wait(now);
         return Err(Diversion::Park);
     }
     let Some(transport) = transport else {
@@ -166,6 +189,7 @@ impl PooledPlan {
         for slot in parts.iter().filter(|part| !part.is_read).filter_map(|part| part.slot_by(None)) {
             session.proxy.record_write(&topology, slot);
         }
+        session.proxy.in_place.was_last = false;
         let settings = client_settings(thread, session, protocol);
         let name = session.request.name.map(|name| RequestName { has_lost_watch: session.has_lost_watch(), ..name });
         let caller = session.proxy.caller_for(thread, &session.client);
@@ -270,13 +294,12 @@ pub(crate) fn client_settings(thread: &Thread, session: &mut Session, protocol: 
 fn transport(
     thread: &Thread,
     session: &Session,
-    request @ TxnCommand { spec, args }: TxnCommand<'_>,
+    (request @ TxnCommand { spec, args }, route): (TxnCommand<'_>, Route),
     topology: Option<&Topology>,
 ) -> Option<Transport> {
     let ring = topology.map(|topology| &topology.ring);
     let part = |target| Part::new(target, args, is_repeatable(request));
-    let mode = ClientMode::Proxy { is_sharded: topology.is_none_or(Topology::is_sharded) };
-    let transport = match route(mode, session.db, spec, args) {
+    let transport = match route {
         Route::Local => return None,
         Route::Refused(error) => Transport::Refused(error),
         Route::History => stateful_transport(thread, session, request, topology)?,

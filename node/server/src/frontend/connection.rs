@@ -432,9 +432,11 @@ impl Connection {
         false
     }
 
-    /// Whether the front request waits for the disk tier or for a flush in other shards. Both end soon.
+    /// Whether the front request waits for the disk tier, for a flush in other shards, or for the commit of a request
+    /// that ran in place. All of these end soon.
     fn waits_briefly(&self) -> bool {
         match self.front {
+            Front::Parked if self.session.peer.at_proxy_port && self.replies.awaits_gate() => true,
             Front::Parked => self.session.waits_for_tier() || self.session.pending.is_flushing_tag(),
             Front::Flushing { .. } => true,
             _ => false,

@@ -110,8 +110,13 @@ impl Caller {
 
     /// Whether a WAITAOF is in flight that could confirm lost writes, because the connection has outlived a loss.
     pub(super) fn awaits_lost_writes(&self, ring: &Ring) -> bool {
-        let first = *self.losses.get_or_init(|| count_losses(ring));
+        let first = self.first_losses(ring);
         self.awaits_disks() && count_losses(ring) != first
+    }
+
+    /// Records the losses in `ring`, if this is the client's first request.
+    pub(crate) fn first_losses(&self, ring: &Ring) -> u32 {
+        *self.losses.get_or_init(|| count_losses(ring))
     }
 
     /// Whether a read of this member's shard may run now, because no request in flight has to take effect before it.

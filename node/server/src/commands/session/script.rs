@@ -125,7 +125,7 @@ impl<'a> ScriptRequest<'a> {
             function: is_function.then_some(request),
             bucket,
             bucket_user: bucket.map(|_| Arc::clone(session.identity.user())),
-            is_proxied: session.peer.is_proxied,
+            is_proxied: session.peer.is_proxied || session.peer.at_proxy_port,
         })
     }
 

@@ -9,7 +9,7 @@ impl Connection {
         self.session.clear_fetches();
         let are_several =
             self.input.unparsed() > 0 && self.input.parse_ahead(&limits(&self.thread, &self.session.identity));
-        if are_several && !self.session.peer.at_proxy_port {
+        if are_several && self.executes_here() {
             self.locate_ahead();
             self.thread.shared.engine.prefetch_requests(self.input.located_ahead(), self.input.elements_ahead());
         }
@@ -21,7 +21,7 @@ impl Connection {
     pub(super) fn queue_prefetch(&mut self) -> bool {
         let is_new = matches!(self.front, Front::Free)
             && !self.ending
-            && !self.session.peer.at_proxy_port
+            && self.executes_here()
             && !self.replies.is_void()
             && self.input.must_parse_ahead();
         let is_short = (1..LONG_BYTES).contains(&self.input.unparsed());
@@ -30,6 +30,11 @@ impl Connection {
         }
         self.locate_ahead();
         self.input.located().inspect(|key| self.thread.keys_to_prefetch.borrow_mut().push(*key)).is_some()
+    }
+
+    /// Whether the next requests probably use this member's keys.
+    fn executes_here(&self) -> bool {
+        !self.session.peer.at_proxy_port || self.session.proxy.in_place.was_last
     }
 
     fn locate_ahead(&mut self) {
