@@ -3,7 +3,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use ringmaster_sidecar::frames::{Begin, Decoder, Greeting, Kind, number};
+use ringmaster_sidecar::frames::{Begin, Decoder, Greeting, Kind, Suggestion, number};
 
 const BYTES_MAX: usize = 64;
 
@@ -33,6 +33,7 @@ fuzz_target!(|data: &[u8]| {
     assert_eq!(decode(bytes, usize::from(*step) + 1), whole);
     for (_, payload) in &whole.0 {
         assert_eq!(number(payload).is_ok(), payload.len() >= 8);
+        assert!(Suggestion::parse(payload).is_none_or(|suggestion| suggestion.payload() == *payload));
         if let Some(begin) = Begin::parse(payload) {
             assert_eq!(Begin::parse(&begin.payload()), Some(begin));
         }

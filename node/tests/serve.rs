@@ -46,6 +46,7 @@ mod shared_users;
 mod sidecar_losses;
 mod sidecar_moves;
 mod sidecar_receipts;
+mod sidecar_seeking;
 mod sidecar_sessions;
 mod sidecar_site;
 mod stable_addresses;

@@ -222,10 +222,28 @@ impl Connection<'_> {
     }
 
     fn prepare_move(&mut self, cx: &mut Context<'_>) {
-        if self.session.should_move && self.former.as_ref().is_none_or(|former| former.handover.has_returned_all) {
-            let relay = self.relay;
-            let greeting = Greeting { purpose: Purpose::Move, address: self.address };
-            self.session.should_move = false;
+        if self.former.as_ref().is_some_and(|former| !former.handover.has_returned_all) {
+            return;
+        }
+        let relay = self.relay;
+        let greeting = Greeting { purpose: Purpose::Move, address: self.address };
+        if std::mem::take(&mut self.session.should_stay) {
+            self.next = Next::None;
+        }
+        // The member may already be handing over to a link that is open, so no other link may replace it.
+        let is_open = matches!(self.next, Next::Open(..));
+        if let Some(member) = self.session.suggested.take()
+            && !is_open
+            && self.session.expected_ticket_bytes() <= SMALL_BYTES
+        {
+            self.next = Next::Dialing(Box::pin(async move {
+                match relay.dialer.suggested_link(&member, greeting).await {
+                    Some(link) => (link, None),
+                    None => std::future::pending().await,
+                }
+            }));
+        }
+        if std::mem::take(&mut self.session.should_move) && !is_open {
             let ticket_bytes = self.session.expected_ticket_bytes();
             self.next = Next::Dialing(Box::pin(async move {
                 let large_bytes = u32::try_from(ticket_bytes).ok().filter(|_| ticket_bytes > SMALL_BYTES);

@@ -15,7 +15,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_rustls::TlsConnector;
 
-use crate::frames::{self, Greeting, InvalidFrame, Kind};
+use crate::frames::{self, Greeting, InvalidFrame, Kind, Suggestion};
 use crate::link::{Link, Stream};
 use crate::{DIAL_TIMEOUT, Target};
 
@@ -25,6 +25,9 @@ const QUICK_ATTEMPTS: u32 = 16;
 const INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// How many attempts, of all connections, may race one that is already under way.
 const EXTRA_ATTEMPTS_MAX: usize = 256;
+/// How many connections dial a suggested member at a time, and how long each attempt may take.
+const SUGGESTED_ATTEMPTS_MAX: usize = 8;
+const SUGGESTED_TIMEOUT: Duration = Duration::from_secs(1);
 /// A name is looked up again after this time, or after the shorter one if attempts fail.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(30);
 const LOOKUP_INTERVAL_MIN: Duration = Duration::from_secs(1);
@@ -42,6 +45,7 @@ pub(crate) struct Dialer {
     names: Arc<Mutex<Lookup>>,
     failure: Mutex<Failure>,
     extra_attempts: Semaphore,
+    suggested_attempts: Semaphore,
 }
 
 /// The last lookup of the target's name. Connections never wait for a later one, since the DNS server may have been
@@ -65,18 +69,32 @@ impl Dialer {
             names: Arc::default(),
             failure: Mutex::default(),
             extra_attempts: Semaphore::new(EXTRA_ATTEMPTS_MAX),
+            suggested_attempts: Semaphore::new(SUGGESTED_ATTEMPTS_MAX),
         }
     }
 
     /// Dials until a member answers the greeting.
     pub(crate) async fn link(&self, greeting: Greeting) -> Result<Link, Refused> {
-        self.race(|attempt| self.greet(attempt, greeting)).await
+        self.race(|attempt| async move { greet(self.connect(attempt, true).await?, greeting).await }).await
     }
 
     /// Dials until a member accepts the greeting.
     pub(crate) async fn accepted_link(&self, greeting: Greeting) -> Link {
         let refused = |Refused| io::Error::other("the member has refused the greeting");
-        self.race(|attempt| async move { self.greet(attempt, greeting).await?.map_err(refused) }).await
+        self.race(|attempt| async move { greet(self.connect(attempt, true).await?, greeting).await?.map_err(refused) })
+            .await
+    }
+
+    /// Dials a member at its own address, once. That may fail, since only the target has to be reachable.
+    pub(crate) async fn suggested_link(&self, member: &Suggestion, greeting: Greeting) -> Option<Link> {
+        let name = (self.target.address)().filter(|_| self.target.is_service)?;
+        let _permit = self.suggested_attempts.acquire().await;
+        let attempt = async {
+            let socket = TcpStream::connect((member.host.as_str(), member.port)).await?;
+            greet(self.prepare(socket, &name, true).await?, greeting).await
+        };
+        let link = timeout(SUGGESTED_TIMEOUT, attempt).await.ok()?.ok()?.ok()?;
+        (link.process == member.process).then_some(link)
     }
 
     /// Dials until a connection is open.
@@ -135,29 +153,17 @@ impl Dialer {
         }
     }
 
-    async fn greet(&self, attempt: u32, greeting: Greeting) -> io::Result<Result<Link, Refused>> {
-        let mut stream = self.connect(attempt, true).await?;
-        stream.write_all(greeting.to_string().as_bytes()).await?;
-        stream.flush().await?;
-        let mut welcome = [0; 12];
-        let mut process = None;
-        let count = stream.read(&mut welcome).await?;
-        if count > 0 && welcome[0] != Kind::Welcome as u8 {
-            return Ok(Err(Refused));
-        }
-        stream.read_exact(welcome.get_mut(count..).unwrap_or_default()).await?;
-        let mut decoder = frames::Decoder::default();
-        decoder.feed(&welcome, |_, payload| frames::number(payload).map(|number| process = Some(number)))?;
-        Ok(Ok(Link::new(stream, process.ok_or(InvalidFrame)?)))
-    }
-
     async fn connect(&self, attempt: u32, may_add_tls: bool) -> io::Result<Stream> {
         let name = (self.target.address)().ok_or_else(|| io::Error::other("no member is available"))?;
-        let socket = TcpStream::connect(self.resolve(&name, attempt).await?).await?;
+        self.prepare(TcpStream::connect(self.resolve(&name, attempt).await?).await?, &name, may_add_tls).await
+    }
+
+    /// Sets a new socket up. With TLS, the certificate must be valid for the host of `name`.
+    async fn prepare(&self, socket: TcpStream, name: &str, may_add_tls: bool) -> io::Result<Stream> {
         socket.set_nodelay(true)?;
         SockRef::from(&socket).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE))?;
         let Some(config) = self.target.tls.as_ref().filter(|_| may_add_tls) else { return Ok(Box::new(socket)) };
-        let host = name.rsplit_once(':').map_or(name.as_str(), |(host, _)| host).trim_matches(['[', ']']);
+        let host = name.rsplit_once(':').map_or(name, |(host, _)| host).trim_matches(['[', ']']);
         let host = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
         let connector = TlsConnector::from(Arc::clone(&config.borrow()));
         Ok(Box::new(Box::pin(connector.connect(host, socket)).await?))
@@ -187,6 +193,21 @@ impl Dialer {
         let address = addresses.get(attempt as usize % addresses.len().max(1));
         address.copied().ok_or_else(|| io::Error::other("the name has no address"))
     }
+}
+
+async fn greet(mut stream: Stream, greeting: Greeting) -> io::Result<Result<Link, Refused>> {
+    stream.write_all(greeting.to_string().as_bytes()).await?;
+    stream.flush().await?;
+    let mut welcome = [0; 12];
+    let mut process = None;
+    let count = stream.read(&mut welcome).await?;
+    if count > 0 && welcome[0] != Kind::Welcome as u8 {
+        return Ok(Err(Refused));
+    }
+    stream.read_exact(welcome.get_mut(count..).unwrap_or_default()).await?;
+    let mut decoder = frames::Decoder::default();
+    decoder.feed(&welcome, |_, payload| frames::number(payload).map(|number| process = Some(number)))?;
+    Ok(Ok(Link::new(stream, process.ok_or(InvalidFrame)?)))
 }
 
 async fn look_up(name: String, names: Arc<Mutex<Lookup>>) -> io::Result<()> {

@@ -30,7 +30,7 @@ pub struct Greeting {
 pub enum Purpose {
     /// A new connection, or one whose member was lost.
     Serve,
-    /// A connection whose member has sent [`Kind::Move`].
+    /// A connection whose member has sent [`Kind::Move`] or [`Kind::Suggest`].
     Move,
     /// The link carries only [`Kind::Members`].
     Watch,
@@ -107,11 +107,14 @@ pub enum Kind {
     Identity = 19,
     /// From the member: in eight bytes, the offset in the link's input from which on writes leave receipts.
     Receipts = 20,
+    /// From the member: a [`Suggestion`]. The sidecar may open a link to that member, and answer `Ready`. An empty frame
+    /// after `Ready` means that the session stays, and that link is not needed.
+    Suggest = 21,
 }
 
 impl Kind {
     /// Sorted by number.
-    const ALL: [Self; 20] = [
+    const ALL: [Self; 21] = [
         Self::Welcome,
         Self::Begin,
         Self::Data,
@@ -132,6 +135,7 @@ impl Kind {
         Self::Retired,
         Self::Identity,
         Self::Receipts,
+        Self::Suggest,
     ];
 
     /// Whether only the bytes matter, and not how they are split into frames.
@@ -144,10 +148,16 @@ impl Kind {
         if self.is_stream() && payload.len() > CHUNK_BYTES_MAX {
             return payload.chunks(CHUNK_BYTES_MAX).for_each(|chunk| self.encode(chunk, output));
         }
-        let [.., high, middle, low] = payload.len().to_be_bytes();
         output.reserve(HEADER_BYTES + payload.len());
-        output.extend_from_slice(&[self as u8, high, middle, low]);
+        output.extend_from_slice(&self.header(payload));
         output.extend_from_slice(payload);
+    }
+
+    /// The bytes that precede `payload` in one frame.
+    #[must_use]
+    pub fn header(self, payload: &[u8]) -> [u8; HEADER_BYTES] {
+        let [.., high, middle, low] = payload.len().to_be_bytes();
+        [self as u8, high, middle, low]
     }
 }
 
@@ -213,6 +223,30 @@ impl Identity {
         let Self { session, attempt, offset, age_ms, wait_ms, has_receipts } = self;
         let numbers = [offset, age_ms, wait_ms].map(u64::to_be_bytes);
         [&session[..], &attempt.to_be_bytes(), numbers.as_flattened(), &[has_receipts.into()]].concat()
+    }
+}
+
+/// The payload of [`Kind::Suggest`]: the member that executes the session's requests. The fields are in this order.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Suggestion {
+    /// As in that member's [`Kind::Welcome`].
+    pub process: u64,
+    pub port: u16,
+    pub host: String,
+}
+
+impl Suggestion {
+    #[must_use]
+    pub fn parse(payload: &[u8]) -> Option<Self> {
+        let (&process, rest) = payload.split_first_chunk()?;
+        let (&port, host) = rest.split_first_chunk()?;
+        let host = std::str::from_utf8(host).ok()?.to_owned();
+        Some(Self { process: u64::from_be_bytes(process), port: u16::from_be_bytes(port), host })
+    }
+
+    #[must_use]
+    pub fn payload(&self) -> Vec<u8> {
+        [&self.process.to_be_bytes()[..], &self.port.to_be_bytes(), self.host.as_bytes()].concat()
     }
 }
 
@@ -385,11 +419,13 @@ mod tests {
             b"0123456789abcdef\0\0\0\x01\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x04\x01"
         );
         assert_eq!(Identity::parse(&identity.payload()), Some(identity));
+        let suggestion = Suggestion { process: 1, port: 258, host: "host".to_owned() };
+        assert_eq!(suggestion.payload(), b"\0\0\0\0\0\0\0\x01\x01\x02host");
         let names: Vec<String> = Kind::ALL.iter().map(|kind| format!("{}{kind:?}", *kind as u8)).collect();
         assert_eq!(
             names.join(" "),
             "1Welcome 2Begin 3Data 4Ack 5Ticket 6End 7Ping 8Pong 9Move 10Ready 11Handover 12Stop 13Return 14Carry \
-             15Release 16Members 17Listens 18Retired 19Identity 20Receipts"
+             15Release 16Members 17Listens 18Retired 19Identity 20Receipts 21Suggest"
         );
     }
 

@@ -46,7 +46,8 @@ const IDLE_DIALS_MAX: usize = 128;
 pub struct Target {
     /// Returns the `HOST:PORT` to dial, or `None` while there is none. It is called for each attempt.
     pub address: Box<dyn Fn() -> Option<String> + Send + Sync>,
-    /// Whether two attempts at the same address may reach different members.
+    /// Whether two attempts at the same address may reach different members. Only then are members dialed at their
+    /// own addresses, too.
     pub is_service: bool,
     /// If set, links use TLS, and the certificate must be valid for the host.
     pub tls: Option<watch::Receiver<Arc<ClientConfig>>>,

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use crate::Loss;
-use crate::frames::{self, DOUBTFUL_BYTES_MAX, InvalidFrame, Kind, TICKET_BYTES_MAX};
+use crate::frames::{self, DOUBTFUL_BYTES_MAX, InvalidFrame, Kind, Suggestion, TICKET_BYTES_MAX};
 use crate::link::IDLE_BYTES_MAX;
 use crate::position::Position;
 
@@ -28,6 +28,9 @@ pub(crate) struct Session {
     pub(crate) should_move: bool,
     pub(crate) should_release: bool,
     pub(crate) has_ended: bool,
+    /// The member has withdrawn a suggestion, and has made one. The connection clears both, in this order.
+    pub(crate) should_stay: bool,
+    pub(crate) suggested: Option<Suggestion>,
     pub(crate) handover: Option<Handover>,
 }
 
@@ -99,6 +102,8 @@ impl Session {
             Kind::Listens => self.listens = payload == [1],
             Kind::Receipts => self.position.receipts_from = Some(frames::number(payload)?),
             Kind::Move => self.should_move = true,
+            Kind::Suggest if payload.is_empty() => self.should_stay = true,
+            Kind::Suggest => self.suggested = Suggestion::parse(payload),
             Kind::Release => self.should_release = true,
             Kind::End => self.has_ended = true,
             Kind::Handover => (self.ticket, self.handover) = (payload.to_vec(), Some(Handover::default())),
@@ -160,6 +165,16 @@ mod tests {
         input.chunks(frames::CHUNK_BYTES_MAX).for_each(|chunk| session.keep(chunk));
         frames.iter().for_each(|(kind, payload)| session.receive(*kind, payload, &mut Vec::new()).unwrap());
         (session.take_unanswered().ok(), session.ticket)
+    }
+
+    #[test]
+    fn a_new_suggestion_does_not_hide_the_withdrawal_of_the_last() {
+        let next = Suggestion { process: 7, port: 6379, host: "::1".to_owned() };
+        let mut session = Session::default();
+        for payload in [Vec::new(), next.payload()] {
+            session.receive(Kind::Suggest, &payload, &mut Vec::new()).unwrap();
+        }
+        assert_eq!((session.should_stay, session.suggested), (true, Some(next)));
     }
 
     #[test]

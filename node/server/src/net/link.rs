@@ -2,12 +2,12 @@
 //! the application's bytes, and writes become frames.
 //!
 //! Writes are only queued. The task that runs the connection flushes the link whenever the connection waits, so a reply
-//! and its `Ack` share a system call.
+//! and its `Ack` share a system call. Only a long string is written at once, because copying it would cost more.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::future::poll_fn;
-use std::io;
+use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -25,6 +25,8 @@ const CONTROL_BYTES_MAX: usize = 64;
 /// How long the sidecar may take to read the last frames, and then to close the link.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How much of a long string one system call writes at most.
+const DIRECT_BYTES_MAX: usize = 32 * CHUNK_BYTES_MAX;
 /// An empty buffer that is larger than this is freed.
 const IDLE_BYTES_MAX: usize = 1 << 10;
 
@@ -167,6 +169,12 @@ impl Link {
         state.received.is_ready && !state.is_closed
     }
 
+    /// Tells the sidecar to close its link to a suggested member.
+    pub(crate) fn withdraw_suggestion(&self) {
+        self.0.borrow_mut().received.is_ready = false;
+        self.send(Kind::Suggest, &[]);
+    }
+
     pub(crate) fn is_closed(&self) -> bool {
         self.0.borrow().is_closed
     }
@@ -263,15 +271,46 @@ impl Link {
             if state.output.len() >= CHUNK_BYTES_MAX {
                 break;
             }
-            let start = part.get(..CHUNK_BYTES_MAX).unwrap_or(part);
-            kind.encode(start, &mut state.output);
-            (count, state.acknowledged) = (count + start.len(), None);
+            let mut taken = if part.len() >= CHUNK_BYTES_MAX { state.write_directly(kind, part) } else { 0 };
+            if taken == 0 {
+                let start = part.get(..CHUNK_BYTES_MAX).unwrap_or(part);
+                kind.encode(start, &mut state.output);
+                taken = start.len();
+            }
+            (count, state.acknowledged) = (count + taken, None);
+            if taken < part.len() {
+                break;
+            }
         }
         if count == 0 { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(count) }
     }
 }
 
 impl State {
+    /// Writes the queued frames and the start of `bytes` without copying them, and returns the length of that start.
+    /// If the socket takes only a part of a frame, the rest is queued. A failure shows when the link is flushed.
+    fn write_directly(&mut self, kind: Kind, bytes: &[u8]) -> usize {
+        let ClientStream::Plain(socket) = &self.stream else { return 0 };
+        let chunks = bytes.get(..DIRECT_BYTES_MAX).unwrap_or(bytes).chunks(CHUNK_BYTES_MAX);
+        let frames: Vec<_> = chunks.map(|chunk| (kind.header(chunk), chunk)).collect();
+        let parts = frames.iter().flat_map(|(header, chunk)| [&header[..], chunk]);
+        let slices: Vec<_> = std::iter::once(&self.output[..]).chain(parts).map(IoSlice::new).collect();
+        let mut written = socket.try_write_vectored(&slices).unwrap_or(0);
+        written -= self.output.drain(..written.min(self.output.len())).len();
+        let mut taken = 0;
+        for (header, chunk) in &frames {
+            if written == 0 {
+                break;
+            }
+            for part in [&header[..], chunk] {
+                self.output.extend_from_slice(part.get(written..).unwrap_or_default());
+                written = written.saturating_sub(part.len());
+            }
+            taken += chunk.len();
+        }
+        taken
+    }
+
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.output.is_empty() {
             match ready!(self.stream.poll_write(cx, &self.output))? {

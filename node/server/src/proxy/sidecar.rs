@@ -3,6 +3,8 @@
 //! The loop that serves the connection knows the session's state. It reports each point at which its output ends with a
 //! whole reply ([`Sidecar::checkpoint`]), and asks before each request whether to stop for a move.
 
+mod seeking;
+
 use std::cell::RefCell;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -18,6 +20,7 @@ use ringmaster_runtime::env::{boot_now, wall_now_ms};
 use ringmaster_sidecar::frames::{Greeting, Kind};
 use tokio::time::{Instant, Sleep};
 
+use self::seeking::Seeking;
 use super::naming::{Naming, keeps_receipts, may_write};
 use super::pinned::time_left::with_deadline;
 use super::ticket::{self, Signer, Snapshot, Ticket};
@@ -63,6 +66,7 @@ struct State {
     /// The former member waits for `Release`.
     owes_release: bool,
     merge: Merge,
+    seeking: Seeking,
     is_abandoned: bool,
     timer: Pin<Box<Sleep>>,
     is_ticking: bool,
@@ -131,6 +135,7 @@ impl Sidecar {
             issued: None,
             owes_release: has_former,
             merge: carried.map_or(Merge::Over, |_| Merge::Carrying { until: boot_now().plus(CARRY_TIMEOUT) }),
+            seeking: Seeking::default(),
             is_abandoned: false,
             timer: Box::pin(tokio::time::sleep(ticket::LIFETIME / 2)),
             is_ticking: false,
@@ -153,7 +158,10 @@ impl Sidecar {
             promise_receipts_if_kept(&self.thread, &self.link);
         }
         loop {
-            let is_busy = state.asked.is_some() || state.is_changed || !matches!(state.merge, Merge::Over);
+            let is_busy = state.asked.is_some()
+                || self.link.is_ready()
+                || state.is_changed
+                || !matches!(state.merge, Merge::Over);
             if !state.is_ticking && (is_busy || self.thread.config.moves_after_requests.is_some()) {
                 state.is_ticking = true;
                 state.timer.as_mut().reset(Instant::now() + TICK);
@@ -243,7 +251,7 @@ impl Sidecar {
         let is_transient = snapshot.as_ref().is_some_and(Snapshot::is_transient);
         let listens = snapshot.as_ref().is_some_and(|snapshot| snapshot.state.listens());
         let queued_bytes = snapshot.as_ref().map_or(0, |snapshot| snapshot.transaction.len());
-        let ticket = snapshot.and_then(|snapshot| self.sign(snapshot, false));
+        let ticket = snapshot.and_then(|snapshot| self.sign(snapshot, false, wall_now_ms()));
         let len = ticket.as_ref().map(Vec::len);
         state.is_changed = false;
         state.issued = Some(Issued {
@@ -272,7 +280,7 @@ impl Sidecar {
     pub(crate) fn must_stop(&self, offset: Option<u64>, ties: Option<Ties>, executed: Option<u64>) -> bool {
         let state = &mut *self.state.borrow_mut();
         state.ties = ties.unwrap_or(state.ties);
-        if self.naming.as_ref().is_some_and(|naming| !naming.is_certain_from(offset.unwrap_or(0))) {
+        if self.is_in_doubt_from(offset) {
             return false;
         }
         if let Some(requests_max) = self.thread.config.moves_after_requests
@@ -300,7 +308,9 @@ impl Sidecar {
 
     /// The ticket for a move. If there is none, the session stays, and is closed like one without a sidecar.
     pub(crate) fn ticket_for_move(&self, snapshot: Option<Snapshot>) -> Option<Vec<u8>> {
-        let ticket = snapshot.and_then(|snapshot| self.sign(snapshot, true));
+        let is_suggested = self.state.borrow().asked.is_none();
+        let issued_ms = wall_now_ms().saturating_sub(if is_suggested { seeking::TICKET_AGE_MS } else { 0 });
+        let ticket = snapshot.and_then(|snapshot| self.sign(snapshot, true, issued_ms));
         self.client.can_move.store(ticket.is_some(), Ordering::Relaxed);
         match ticket {
             Some(_) => self.client.mail.carry.leave(),
@@ -333,6 +343,10 @@ impl Sidecar {
 
     pub(crate) fn is_abandoned(&self) -> bool {
         self.state.borrow().is_abandoned
+    }
+
+    fn is_in_doubt_from(&self, offset: Option<u64>) -> bool {
+        self.naming.as_ref().is_some_and(|naming| !naming.is_certain_from(offset.unwrap_or(0)))
     }
 
     fn ask(&self, state: &mut State) {
@@ -378,6 +392,7 @@ impl Sidecar {
         if self.thread.shared.retirement.moves_clients() {
             self.link.send_heartbeat();
         }
+        self.withdraw_suggestion(state);
         self.merge(state, &[], false);
         if matches!(state.merge, Merge::DroppingCopies { until } if now >= until) {
             self.client.mail.carry.end_merge();
@@ -390,10 +405,9 @@ impl Sidecar {
         self.client.poke();
     }
 
-    fn sign(&self, snapshot: Snapshot, is_move: bool) -> Option<Vec<u8>> {
+    fn sign(&self, snapshot: Snapshot, is_move: bool, issued_ms: u64) -> Option<Vec<u8>> {
         let delivered = if is_move { self.client.mail.carry.delivered() } else { Vec::new() };
-        let ticket =
-            Ticket { issued_ms: wall_now_ms(), is_move, client_id: self.client.public_id(), snapshot, delivered };
+        let ticket = Ticket { issued_ms, is_move, client_id: self.client.public_id(), snapshot, delivered };
         Signer::of(&self.thread, &self.port)?.sign(&ticket)
     }
 }

@@ -18,7 +18,7 @@ const ROLE: &[u8] = b"sidecar ticket";
 const PROOF_BYTES: usize = 32;
 pub(crate) const LIFETIME: Duration = Duration::from_secs(3_600);
 /// For this long, the ticket of a move logs its client in even if the password has changed.
-const MOVE_LIFETIME: Duration = Duration::from_secs(60);
+pub(super) const MOVE_LIFETIME: Duration = Duration::from_secs(60);
 /// A subscriber of this channel gets another connection's invalidations, and would miss some in a move.
 const INVALIDATIONS: &[u8] = b"__redis__:invalidate";
 

@@ -140,6 +140,11 @@ impl Topology {
         self.owners.get(usize::from(number).checked_sub(1)?)
     }
 
+    /// Where clients without TLS reach a member, if the ring knows it.
+    pub(crate) fn address_of(&self, member: MemberId) -> Option<(&str, u16)> {
+        address(&self.ring, member)
+    }
+
     /// The members whose statistics count: every in-sync copy.
     pub(crate) fn counting_members(&self) -> impl Iterator<Item = Holder> {
         self.ring
@@ -257,7 +262,6 @@ impl Topology {
 /// which never gets this high.
 const STABLE_ID_PREFIX: u16 = 0xf000;
 
-/// Where clients without TLS reach a member, if the ring knows it.
 fn address(ring: &Ring, member: MemberId) -> Option<(&str, u16)> {
     let own = &ring.members.get(&member)?.present.as_ref()?.address;
     let stable = ring.stable_address_of(member).map(|(_, _, host)| (host, ring.stable_addresses.addresses.port));

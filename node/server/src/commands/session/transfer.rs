@@ -13,7 +13,7 @@ use crate::proxy::pinned::SessionTransfer;
 use crate::proxy::sidecar::Ties;
 use crate::proxy::ticket::{Snapshot, Ticket};
 use crate::routing::scope::is_subscription_command;
-use crate::state::acl::Acl;
+use crate::state::acl::{Acl, DEFAULT};
 use crate::state::pubsub::Kind;
 use crate::state::refusals::Refusal;
 use crate::state::registry::Names;
@@ -78,6 +78,19 @@ impl Session {
     pub(crate) fn ties(&self) -> Ties {
         let is_watching = self.is_watching() || self.forwarding.watched().is_some();
         Ties { is_watching, is_subscribed: self.is_subscribed() }
+    }
+
+    /// Whether a move would leave the client's state as it is, and the client could log in again.
+    pub(crate) fn can_move_unnoticed(&self, acl: &Acl) -> bool {
+        let is_proven = || match self.identity.credentials() {
+            Some((name, password)) => acl.authenticate(name, password).is_some(),
+            None => {
+                let mut certified = self.client.certified_names.get().into_iter().flatten();
+                certified.any(|name| name.as_bytes() == self.identity.user().name())
+                    || self.identity.user().name() == DEFAULT && !acl.is_authentication_required()
+            }
+        };
+        !(self.ties().is_watching || self.is_queueing() || self.is_listener() || self.is_tracked()) && is_proven()
     }
 
     /// The client has moved to another member. Only its subscriptions remain here, and they no longer count.

@@ -93,6 +93,7 @@ impl Connection {
         if let Some(barrier) = session.take_subscribe_barrier() {
             replies.hold_for_barrier(replies.mark(), barrier);
         }
+        let is_proxied = matches!(outcome, RequestOutcome::Proxied(_));
         match outcome {
             RequestOutcome::Parked => {
                 let paused_until_ms = std::mem::take(&mut session.request.paused_until_ms);
@@ -168,6 +169,9 @@ impl Connection {
         }
         self.surplus_bytes = self.surplus_bytes.saturating_add(len);
         self.input.consume(len);
+        if self.session.peer.needs_proxy() {
+            self.seek_primary(len, is_proxied);
+        }
         true
     }
 }

@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Waker};
 
+use ringmaster_ring::Slot;
 use ringmaster_sidecar::frames::Greeting;
 
 use super::{Connection, Front, limits};
@@ -143,7 +144,26 @@ impl Connection {
         let is_next = matches!(self.front, Front::Free) && matches!(self.input.request(), Ok(Some(_)));
         let executed = is_next.then(|| self.input.consumed());
         let offset = self.input.sent_offset(self.input.offset());
-        self.sidecar.as_ref().is_some_and(|sidecar| sidecar.must_stop(offset, Some(self.session.ties()), executed))
+        self.sidecar.as_ref().is_some_and(|sidecar| {
+            sidecar.must_stop(offset, Some(self.session.ties()), executed)
+                || sidecar.can_follow_suggestion(offset)
+                    && matches!(self.front, Front::Free)
+                    && self.session.can_move_unnoticed(&self.thread.shared.acl)
+        })
+    }
+
+    /// Counts a request of a proxied client. If one primary executes many of them, suggests that the session move there.
+    pub(super) fn seek_primary(&self, len: usize, is_forwarded: bool) {
+        let Self { sidecar: Some(sidecar), session, thread, .. } = self else { return };
+        if sidecar.count_request(len, is_forwarded)
+            // The ring does not know the members' proxy ports.
+            && (!thread.config.cluster_mode || session.one_node.is_some())
+            && let Some(topology) = thread.rings.newest()
+            && let Some(slot) = session.db.slot().or((!topology.is_sharded()).then_some(Slot::FIRST))
+            && session.can_move_unnoticed(&thread.shared.acl)
+        {
+            sidecar.suggest_primary(&topology, slot);
+        }
     }
 
     pub(super) fn is_moving(&self) -> bool {
