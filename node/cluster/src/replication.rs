@@ -13,6 +13,7 @@ mod hints;
 mod limiter;
 mod moves;
 mod pace;
+mod queue;
 mod receive;
 mod sender;
 mod work;

@@ -114,12 +114,17 @@ pub(crate) async fn write_with_payload(
     frame: &impl Serialize,
     payload: &[u8],
 ) -> Result<(), FrameError> {
-    let length = u32::try_from(payload.len()).ok().filter(|_| payload.len() <= PAYLOAD_BYTES_MAX);
-    let length = length.ok_or(FrameError::TooLong { bytes: payload.len() })?;
-    let head = encode_frame(&(frame, length))?;
+    let head = encode_head(frame, payload)?;
     // Write both in one call. A header sent ahead of a long payload would wake the receiver needlessly.
     to.write_all_buf(&mut Buf::chain(&head[..], payload)).await?;
     Ok(())
+}
+
+/// The bytes that precede a frame's payload.
+pub(super) fn encode_head(frame: &impl Serialize, payload: &[u8]) -> Result<Vec<u8>, FrameError> {
+    let length = u32::try_from(payload.len()).ok().filter(|_| payload.len() <= PAYLOAD_BYTES_MAX);
+    let length = length.ok_or(FrameError::TooLong { bytes: payload.len() })?;
+    encode_frame(&(frame, length))
 }
 
 /// Reads a frame, and the length of the payload that follows it.

@@ -4,29 +4,31 @@
 //! `at`, the stream sends every record up to `at`, omitting changes to data that the scan has not reached. So the
 //! replica needs no extra buffer, and the log only has to cover the stream's lag.
 //!
-//! A stream that follows the log is a [shared task](SharedTask): the serving thread sends its own small writes and
-//! reads their acknowledgements, without waking the replication thread.
+//! A stream that follows the log is a [shared task](SharedTask): a serving thread sends its own writes and reads
+//! their acknowledgements, without waking the replication thread.
 
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::future::OptionFuture;
 use ringmaster_engine::{Batch, Comparison, Scan, ScanError, ScanScope, ScanStep, Trimmed, UnixMs};
 use ringmaster_replica::{Input, Mono, Output, StreamId, StreamStart};
 use ringmaster_ring::{Holder, Position, Seq, ShardEpoch};
 use ringmaster_runtime::env::{Env, within};
 use ringmaster_runtime::shared_task::{SharedSocket, SharedTask};
-use tokio::io::{AsyncWriteExt, BufReader, BufWriter};
+use tokio::io::BufReader;
 use tokio::sync::{mpsc, oneshot};
 
 use super::check::Checker;
 use super::chunk::{BUSY_LANE_DELAY, next_step};
 use super::disk;
-use super::frame::{PrimaryFrame, ReplicaFrame, write_with_payload};
+use super::frame::{PrimaryFrame, ReplicaFrame};
 use super::hints::HintFeed;
 use super::limiter::Bandwidth;
 use super::pace::{Pace, Progress};
+use super::queue::FrameQueue;
 use crate::control::Driver;
 use crate::peer::{FrameError, Peer, read_frame};
 
@@ -45,8 +47,8 @@ const GRANT_INTERVAL: Duration = Duration::from_millis(30);
 /// The committed sequence number is sent with the next record. If no record follows within this time, a heartbeat
 /// carries it, or sooner if a reply at the replica waits for it.
 const MARK_DELAY: Duration = Duration::from_millis(2);
-/// The serving thread sends at most this much at a time. For more, the copying costs more than waking another thread.
-const SHARED_BYTES_MAX: usize = 128 << 10;
+/// A serving thread sends at most this much at a time. More would keep its clients waiting.
+const SHARED_BYTES_MAX: usize = 2 << 20;
 /// After a write to a replica has failed, how long the frames that it sent before it closed the stream are still read.
 const LAST_FRAMES_TIMEOUT: Duration = Duration::from_millis(10);
 /// How long a replica may take to send its first frame.
@@ -107,7 +109,7 @@ async fn serve<E: Env>(
         driver: Arc::clone(&driver),
         bandwidth,
         task,
-        to: BufWriter::with_capacity(64 << 10, writing),
+        to: FrameQueue::new(writing),
         orders,
         replica: peer,
         epoch,
@@ -236,7 +238,7 @@ struct Sender<E: Env> {
     driver: Arc<Driver<E>>,
     bandwidth: Bandwidth,
     task: Arc<SharedTask>,
-    to: BufWriter<SharedSocket<E::Stream>>,
+    to: FrameQueue<SharedSocket<E::Stream>>,
     orders: mpsc::UnboundedReceiver<Order>,
     replica: Peer,
     /// The shard epoch that this stream's frames carry.
@@ -263,8 +265,8 @@ impl<E: Env> Sender<E> {
                     break start;
                 }
                 Order::Core(Output::RefuseStream { reason, .. }) => {
-                    self.send(&PrimaryFrame::Refused { reason }, &[]).await?;
-                    self.to.flush().await.map_err(FrameError::from)?;
+                    self.send(&PrimaryFrame::Refused { reason }).await?;
+                    self.to.flush().await?;
                     return Ok(());
                 }
                 Order::Core(_) | Order::Check(_) | Order::Compared { .. } | Order::AwaitCommit(_) => {}
@@ -273,7 +275,7 @@ impl<E: Env> Sender<E> {
         };
         let bytes_total = self.driver.engine().data_bytes();
         let accepted = PrimaryFrame::Accepted { epoch: self.epoch, start, bytes_total };
-        self.send(&accepted, &[]).await?;
+        self.send(&accepted).await?;
         match start {
             StreamStart::After(seq) => self.send_from_disk(seq).await?,
             StreamStart::Walk => self.send_scan().await?,
@@ -296,7 +298,7 @@ impl<E: Env> Sender<E> {
             let reopen = || Some(disk::logs_after(&driver, self.sent)?.read_after(self.sent));
             let Some(reading) = reader.take().or_else(reopen) else { break };
             self.progress.set_reads_disk(true);
-            self.to.flush().await.map_err(FrameError::from)?;
+            self.to.flush().await?;
             let Some((reading, batches)) = disk::read_some(&driver, reading, self.sent).await else { break };
             self.handle_orders().await?;
             // A handover has meanwhile sent the remaining records from memory.
@@ -333,12 +335,13 @@ impl<E: Env> Sender<E> {
                 ScanStep::Records(batch) => self.send_batch(&batch).await?,
                 ScanStep::Chunk(chunk) if chunk.is_empty() => {}
                 ScanStep::Chunk(chunk) => {
-                    self.send(&PrimaryFrame::Walk { epoch: self.epoch, next: scan.cursor() }, &chunk).await?;
+                    let chunk_bytes = chunk.len();
+                    self.to.send(&PrimaryFrame::Walk { epoch: self.epoch, next: scan.cursor() }, chunk).await?;
                     self.log_bytes = 0;
                     self.progress.record_sent(self.sent, self.driver.env().now());
                     // Acknowledgements and the records of other streams are handled between two chunks.
                     tokio::task::yield_now().await;
-                    let pause = self.bandwidth.charge(chunk.len(), self.driver.env().now());
+                    let pause = self.bandwidth.charge(chunk_bytes, self.driver.env().now());
                     self.drain_log_for(pause, &mut scan).await?;
                 }
                 ScanStep::Busy => self.drain_log_for(BUSY_LANE_DELAY, &mut scan).await?,
@@ -353,8 +356,8 @@ impl<E: Env> Sender<E> {
             return Err(StreamError::Closed);
         }
         let history = self.driver.history();
-        self.send(&PrimaryFrame::WalkDone { epoch: self.epoch, end, history }, &[]).await?;
-        self.to.flush().await.map_err(FrameError::from)?;
+        self.send(&PrimaryFrame::WalkDone { epoch: self.epoch, end, history }).await?;
+        self.to.flush().await?;
         Ok(())
     }
 
@@ -395,7 +398,7 @@ impl<E: Env> Sender<E> {
             if self.awaited_commit.min(self.driver.committed()) > self.sent_committed {
                 self.heartbeat().await?;
             }
-            self.to.flush().await.map_err(FrameError::from)?;
+            self.to.flush().await?;
             if self.checker.poll(self.epoch, end, now) {
                 self.send_probe().await?;
             }
@@ -428,7 +431,7 @@ impl<E: Env> Sender<E> {
 
     async fn send_hints(&mut self, now: Mono) -> Result<(), StreamError> {
         for hints in self.hints.poll(self.driver.env(), self.driver.engine(), now) {
-            self.send(&PrimaryFrame::Hints, &hints).await?;
+            self.to.send(&PrimaryFrame::Hints, hints).await?;
         }
         Ok(())
     }
@@ -439,8 +442,8 @@ impl<E: Env> Sender<E> {
         let Some((at, items)) = self.checker.probe() else { return Ok(()) };
         self.handle_orders().await?;
         self.send_log_through(at).await?;
-        self.send(&PrimaryFrame::Probe { at }, &items).await?;
-        self.to.flush().await.map_err(FrameError::from)?;
+        self.to.send(&PrimaryFrame::Probe { at }, items.into()).await?;
+        self.to.flush().await?;
         Ok(())
     }
 
@@ -448,9 +451,9 @@ impl<E: Env> Sender<E> {
         let committed = self.driver.committed();
         let end = self.driver.engine().log().end().seq;
         self.sent_committed = committed;
-        self.send(&PrimaryFrame::Heartbeat { epoch: self.epoch, end, committed }, &[]).await?;
+        self.send(&PrimaryFrame::Heartbeat { epoch: self.epoch, end, committed }).await?;
         self.ask_for_grant(self.driver.env().now()).await?;
-        self.to.flush().await.map_err(FrameError::from)?;
+        self.to.flush().await?;
         self.progress.record_sent(self.sent, self.driver.env().now());
         Ok(())
     }
@@ -465,8 +468,8 @@ impl<E: Env> Sender<E> {
     async fn handle_order(&mut self, order: Order) -> Result<(), StreamError> {
         match order {
             Order::Core(Output::Release { epoch, last, .. }) => self.release(epoch, last).await,
-            Order::Core(Output::SendReadLease { lease, .. }) => self.send(&PrimaryFrame::ReadLease(lease), &[]).await,
-            Order::Core(Output::AskSync { seq, .. }) => self.send(&PrimaryFrame::AskSync { seq }, &[]).await,
+            Order::Core(Output::SendReadLease { lease, .. }) => self.send(&PrimaryFrame::ReadLease(lease)).await,
+            Order::Core(Output::AskSync { seq, .. }) => self.send(&PrimaryFrame::AskSync { seq }).await,
             Order::Core(Output::CloseStream { .. }) | Order::Broken => Err(StreamError::Closed),
             Order::Check(result) => {
                 self.checker.request(result);
@@ -489,8 +492,8 @@ impl<E: Env> Sender<E> {
     async fn release(&mut self, epoch: ShardEpoch, last: Position) -> Result<(), StreamError> {
         self.epoch = epoch;
         self.send_log_through(last.seq).await?;
-        self.send(&PrimaryFrame::Release { epoch, last }, &[]).await?;
-        self.to.flush().await.map_err(FrameError::from)?;
+        self.send(&PrimaryFrame::Release { epoch, last }).await?;
+        self.to.flush().await?;
         tracing::info!(to = %self.replica.member, %epoch, %last, "released");
         Ok(())
     }
@@ -518,7 +521,7 @@ impl<E: Env> Sender<E> {
             committed,
             filtered: batch.filtered,
         };
-        self.send(&frame, &batch.bytes).await?;
+        self.to.send(&frame, batch.bytes.clone()).await?;
         self.sent = batch.last;
         self.log_bytes = self.log_bytes.saturating_add(batch.bytes.len());
         let now = self.driver.env().now();
@@ -532,13 +535,12 @@ impl<E: Env> Sender<E> {
         let Some(due_at) = self.grant_due_at.as_mut().filter(|due_at| now >= **due_at) else { return Ok(()) };
         *due_at = now.plus(GRANT_INTERVAL);
         match self.driver.inspect(|core| core.grant_request(now)).flatten() {
-            Some(request) => self.send(&PrimaryFrame::AskGrant(request), &[]).await,
+            Some(request) => self.send(&PrimaryFrame::AskGrant(request)).await,
             None => Ok(()),
         }
     }
 
-    async fn send(&mut self, frame: &PrimaryFrame, payload: &[u8]) -> Result<(), StreamError> {
-        write_with_payload(&mut self.to, frame, payload).await?;
-        Ok(())
+    async fn send(&mut self, frame: &PrimaryFrame) -> Result<(), StreamError> {
+        Ok(self.to.send(frame, Bytes::new()).await?)
     }
 }
