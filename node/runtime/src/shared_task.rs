@@ -1,9 +1,9 @@
-//! A task that the serving thread may poll in place of the thread that started it (its *home* thread), to save waking
+//! A task that serving threads may poll in place of the thread that started it (its *home* thread), to save waking
 //! that thread.
 //!
-//! When the serving thread wakes a shared task, it polls the task itself, and borrows the task's socket: the socket's
-//! events then wake the serving thread, too. Timers and wakeups from other threads run the task at home. The home
-//! thread takes the socket back when the serving thread stops polling, so a long command cannot stall the task.
+//! When a serving thread wakes a shared task, it polls the task itself, and borrows the task's socket: the socket's
+//! events then wake that thread, too. Timers and wakeups from other threads run the task at home. The home thread takes
+//! the socket back when no serving thread polls, so a long command cannot stall the task.
 //!
 //! Without a thread that calls [`host`], as in the simulation, a shared task is an ordinary one.
 
@@ -12,22 +12,25 @@ use std::future::{Future, poll_fn};
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, fence};
 use std::task::{Context, Poll, Wake, Waker};
+use std::thread::ThreadId;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::task::AtomicWaker;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
 use crate::env::{Env, within};
 
-/// The home thread takes the socket back after a whole period in which the serving thread has not polled the task.
+/// The home thread takes the socket back after a whole period in which no serving thread has polled the task.
 const WATCHDOG_PERIOD: Duration = Duration::from_millis(10);
+/// The period with several serving threads, since one thread's long command then delays the clients of the others.
+const SHORT_WATCHDOG_PERIOD: Duration = Duration::from_millis(2);
 
 thread_local! {
     /// The queue of woken tasks for [`host`] to poll. Set only on the thread that runs `host`. It holds each task at
@@ -35,12 +38,13 @@ thread_local! {
     static HOST: RefCell<Option<mpsc::UnboundedSender<Arc<SharedTask>>>> = const { RefCell::new(None) };
 }
 
-/// Polls the shared tasks that the calling thread wakes. At most one thread of a member may run this.
+/// Polls the shared tasks that the calling thread wakes.
 pub async fn host() {
     let (queue, mut woken) = mpsc::unbounded_channel();
     HOST.set(Some(queue));
+    let thread = std::thread::current().id();
     while let Some(task) = woken.recv().await {
-        task.poll_at_host();
+        task.poll_at_host(thread);
     }
 }
 
@@ -51,11 +55,14 @@ pub struct SharedTask {
     home: AtomicWaker,
     is_shared: AtomicBool,
     is_queued: AtomicBool,
-    /// Whether the socket is registered with the serving thread instead of the task's own thread. It changes only while
+    /// A serving thread found `running` locked. The thread that unlocks it wakes the task.
+    was_missed: AtomicBool,
+    /// Whether the socket is registered with a serving thread instead of the task's own thread. It changes only while
     /// `running` is locked.
     is_lent: AtomicBool,
-    /// Whether the serving thread has polled the task in the current `WATCHDOG_PERIOD`.
+    /// Whether a serving thread has polled the task in the current `WATCHDOG_PERIOD`.
     was_hosted: AtomicBool,
+    has_several_hosts: AtomicBool,
 }
 
 struct Running {
@@ -63,6 +70,8 @@ struct Running {
     /// Registers the socket with the calling thread.
     take_socket: Box<dyn Fn() + Send>,
     home: Option<Handle>,
+    /// The thread that has last borrowed the socket.
+    borrower: Option<ThreadId>,
 }
 
 impl SharedTask {
@@ -79,20 +88,21 @@ impl SharedTask {
             *stream = stream.take().and_then(|stream| adopter.adopt(stream).ok());
         });
         *self.running.lock() =
-            Some(Running { future: Box::pin(future), take_socket, home: Handle::try_current().ok() });
+            Some(Running { future: Box::pin(future), take_socket, home: Handle::try_current().ok(), borrower: None });
         let _cancel = CancelOnDrop(&self);
         while self.running.lock().is_some() {
             let is_lent = self.is_lent.load(SeqCst);
             let changed = poll_fn(|cx| self.poll_at_home(cx, is_lent));
+            let period = if self.has_several_hosts.load(SeqCst) { SHORT_WATCHDOG_PERIOD } else { WATCHDOG_PERIOD };
             if !is_lent {
                 changed.await;
-            } else if within(env, WATCHDOG_PERIOD, changed).await.is_none() && !self.was_hosted.swap(false, SeqCst) {
+            } else if within(env, period, changed).await.is_none() && !self.was_hosted.swap(false, SeqCst) {
                 self.move_socket(self.running.lock().as_ref(), false);
             }
         }
     }
 
-    /// Lets the serving thread poll the task, until [`go_home`](Self::go_home) is called.
+    /// Lets serving threads poll the task, until [`go_home`](Self::go_home) is called.
     pub fn share(&self) {
         self.is_shared.store(true, SeqCst);
     }
@@ -114,37 +124,55 @@ impl SharedTask {
     /// Ready when the task has ended, or the socket has moved.
     fn poll_at_home(self: &Arc<Self>, cx: &Context<'_>, was_lent: bool) -> Poll<()> {
         self.home.register(cx.waker());
-        let mut running = self.running.lock();
+        let running = self.running.lock();
         if !self.is_shared.load(SeqCst) {
             self.move_socket(running.as_ref(), false);
         }
-        self.poll(&mut running);
-        if running.is_none() || self.is_lent.load(SeqCst) != was_lent { Poll::Ready(()) } else { Poll::Pending }
+        let has_ended = self.poll(running);
+        if has_ended || self.is_lent.load(SeqCst) != was_lent { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    fn poll_at_host(self: &Arc<Self>) {
+    fn poll_at_host(self: &Arc<Self>, thread: ThreadId) {
         self.is_queued.store(false, SeqCst);
-        let Some(mut running) = self.running.try_lock().filter(|_| self.is_shared.load(SeqCst)) else {
+        self.was_missed.store(true, SeqCst);
+        fence(SeqCst);
+        let Some(mut running) = self.running.try_lock() else { return };
+        if !self.is_shared.load(SeqCst) {
             return self.home.wake();
-        };
-        self.was_hosted.store(true, SeqCst);
+        }
         let has_moved = self.move_socket(running.as_ref(), true);
+        let Some(Running { home, borrower, take_socket, .. }) = running.as_mut() else { return };
+        if borrower.replace(thread).is_some_and(|last| last != thread) {
+            self.has_several_hosts.store(true, SeqCst);
+            if !has_moved {
+                take_socket();
+            }
+        }
+        self.was_hosted.store(true, SeqCst);
         // The task's timers must fire while this thread is busy.
-        let home = running.as_ref().and_then(|running| running.home.clone());
+        let home = home.clone();
         let _entered = home.as_ref().map(Handle::enter);
-        self.poll(&mut running);
-        if has_moved || running.is_none() {
-            drop(running);
+        if self.poll(running) || has_moved {
             self.home.wake();
         }
     }
 
-    fn poll(self: &Arc<Self>, running: &mut Option<Running>) {
+    /// Returns whether the task has ended.
+    fn poll(self: &Arc<Self>, mut running: MutexGuard<'_, Option<Running>>) -> bool {
         let waker = Waker::from(Arc::clone(self));
+        self.was_missed.store(false, SeqCst);
         running.take_if(|running| running.future.as_mut().poll(&mut Context::from_waker(&waker)).is_ready());
+        let has_ended = running.is_none();
+        drop(running);
+        // Either this check sees the flag, or the thread that has set it gets the lock.
+        fence(SeqCst);
+        if self.was_missed.load(SeqCst) {
+            waker.wake();
+        }
+        has_ended
     }
 
-    /// Registers the socket with the serving thread or the home thread. Returns whether it moved, in which case it has
+    /// Registers the socket with the calling serving thread or the home thread. Returns whether it moved, in which case it has
     /// no waker and the task must be polled.
     fn move_socket(&self, running: Option<&Running>, to_host: bool) -> bool {
         let moves = self.is_lent.swap(to_host, SeqCst) != to_host;
@@ -162,7 +190,7 @@ impl Wake for SharedTask {
             host.as_ref().is_some_and(|host| self.is_queued.swap(true, SeqCst) || host.send(Arc::clone(&self)).is_ok())
         };
         let is_queued = self.is_shared.load(SeqCst) && HOST.try_with(enqueue).unwrap_or(false);
-        // Also wake the home thread unless the serving thread has the socket. A long command may block the serving
+        // Also wake the home thread unless a serving thread has the socket. A long command may block the serving
         // thread, and only a lent socket has a timeout for that case.
         if !is_queued || !self.is_lent.load(SeqCst) {
             self.home.wake();
@@ -331,6 +359,18 @@ mod tests {
     async fn the_socket_and_timers_work_while_the_host_is_blocked() {
         let fixture = Fixture::hosted().await;
         assert!(!ask(&fixture.peer, ECHO));
+    }
+
+    #[tokio::test]
+    async fn another_host_polls_the_task_and_is_not_stalled_by_a_blocked_borrower() {
+        let fixture = Fixture::hosted().await;
+        let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let answered_by_host = async {
+            tokio::spawn(host());
+            while !fixture.is_answered_by_host(ECHO).await {}
+        };
+        let other = || runtime().block_on(async { tokio::time::timeout(TIMEOUT, answered_by_host).await });
+        std::thread::scope(|scope| scope.spawn(other).join().unwrap()).unwrap();
     }
 
     #[tokio::test]

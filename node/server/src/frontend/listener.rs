@@ -259,11 +259,7 @@ impl ThreadArgs {
             let waker = Rc::clone(&thread);
             spawn_local(async move { waker.waiters.listen(&waker.shared.gate, boot_now).await });
             spawn_local(announce_writes(Rc::clone(&thread)));
-            // Host the shared task here only if this is the sole serving thread. With more threads, a long command on
-            // this one would delay the others' acknowledgements.
-            if thread.config.threads <= 1 {
-                spawn_local(ringmaster_runtime::shared_task::host());
-            }
+            spawn_local(ringmaster_runtime::shared_task::host());
             spawn_local(run_maintenance(Rc::clone(&thread)));
             if number == 0 {
                 spawn_local(finish_tier_reads(Rc::clone(&thread)));
