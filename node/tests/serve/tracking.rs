@@ -269,6 +269,11 @@ fn lowering_tracking_table_max_keys_invalidates_keys() {
     client.ask("CLIENT TRACKING ON");
     client.ask("MGET {b}x {b}y {b}z");
     node.connect().ask("CONFIG SET tracking-table-max-keys 1");
-    assert_eq!([client.reply(), client.reply()], ["[invalidate [{b}x]]", "[invalidate [{b}y]]"]);
+    let evicted = [client.reply(), client.reply()];
     assert!(client.ask("INFO stats").contains("tracking_total_keys:1\r\ntracking_total_items:1\r"));
+    // Any of the keys may remain.
+    node.connect().ask("MSET {b}x 1 {b}y 1 {b}z 1");
+    let mut all = [&evicted[..], &[client.reply()]].concat();
+    all.sort();
+    assert_eq!(all, ["[invalidate [{b}x]]", "[invalidate [{b}y]]", "[invalidate [{b}z]]"]);
 }

@@ -40,7 +40,7 @@ use crate::state::stats::Totals;
 use crate::state::thread::Thread;
 use crate::state::topology::Rings;
 use crate::state::wake::Waiters;
-use crate::state::{Shared, ring_config};
+use crate::state::{Shared, ring_config, tracking};
 
 /// How many connections may wait in the kernel to be accepted.
 pub(super) const BACKLOG: u32 = 1_024;
@@ -464,9 +464,14 @@ async fn invalidate_moved_keys(thread: Rc<Thread>) {
             let db =
                 buckets.find(|bucket| Some(bucket.db) == audience.namespace).map(Bucket::database).unwrap_or_default();
             let has_left = |key: &[u8]| shared.engine.slots().of(db.slot_of(key)) == SlotState::Elsewhere;
-            let mut last: Option<Box<[u8]>> = None;
-            while let Some(key) = shared.tracking.forget_moved(audience, last.as_deref(), KEYS_PER_TURN, has_left) {
-                last = Some(key);
+            for part in 0..tracking::PARTS {
+                let mut last: Option<Box<[u8]>> = None;
+                while let Some(key) =
+                    shared.tracking.forget_moved((audience, part), last.as_deref(), KEYS_PER_TURN, has_left)
+                {
+                    last = Some(key);
+                    yield_now().await;
+                }
                 yield_now().await;
             }
         }

@@ -2,16 +2,20 @@
 //!
 //! The table is on the member that the client connected to, even when other members execute its requests (ADR 0025). A
 //! key is recorded before it is read, so a concurrent change causes an extra invalidation instead of a missed one.
+//!
+//! The keys are divided among parts with a lock each, so that serving threads rarely wait for each other. Every part
+//! lists all connections.
 
 mod delivery;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher, RandomState};
 use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 pub(crate) use delivery::{Batch, delay_until, resume, suspend, writer};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use ringmaster_engine::{ServedSlots, SlotStates};
 use ringmaster_runtime::feed::Namespace;
 
@@ -20,6 +24,7 @@ use super::registry::{Client, Registry};
 
 /// Once a key has this many readers, those that no longer use tracking are removed.
 const READERS_SWEPT_MIN: usize = 16;
+pub(crate) const PARTS: usize = 16;
 
 /// The options of CLIENT TRACKING.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -54,6 +59,7 @@ pub(crate) struct Tracker {
     pub(crate) prefixes: BTreeSet<Box<[u8]>>,
 }
 
+/// What one part knows of an audience.
 #[derive(Debug, Default)]
 struct Table {
     readers: BTreeMap<u64, Arc<Tracker>>,
@@ -61,7 +67,11 @@ struct Table {
     keys: BTreeMap<Box<[u8]>, BTreeSet<u64>>,
     /// The number of readers, summed over all keys.
     items: usize,
+    /// The number of the audience's keys in all parts.
+    all_keys: Arc<AtomicUsize>,
 }
+
+type Part = Mutex<BTreeMap<Audience, Table>>;
 
 /// INFO's `tracking_total_*`.
 #[derive(Debug, Default)]
@@ -76,7 +86,10 @@ pub(crate) struct Tracking {
     clients: AtomicUsize,
     /// Some client tracks this member's keys, here or through another member.
     pub(super) is_active: AtomicBool,
-    tables: Mutex<BTreeMap<Audience, Table>>,
+    parts: [Part; PARTS],
+    hasher: RandomState,
+    /// Counts evictions, so that the parts take turns.
+    evictions: AtomicUsize,
     /// Updated even while no client uses tracking, so that the first one is not notified of an earlier slot migration.
     were_served: Mutex<ServedSlots>,
     /// 0 for no limit.
@@ -94,12 +107,12 @@ impl Tracking {
 
     pub(crate) fn totals(&self) -> Totals {
         let mut totals = Totals::default();
-        for table in self.tables.lock().values() {
+        for table in self.any_part().lock().values() {
             let prefixes: BTreeSet<_> = table.broadcasts.values().flat_map(|tracker| &tracker.prefixes).collect();
-            totals.keys += table.keys.len();
-            totals.items += table.items;
+            totals.keys += table.all_keys();
             totals.prefixes += prefixes.len();
         }
+        totals.items = self.parts.iter().map(|part| part.lock().values().map(|table| table.items).sum::<usize>()).sum();
         totals
     }
 
@@ -109,56 +122,68 @@ impl Tracking {
 
     pub(crate) fn set_keys_max(&self, keys_max: usize) {
         self.keys_max.store(keys_max, Ordering::Relaxed);
-        self.evict(&mut self.tables.lock());
+        self.evict();
     }
 
     /// Adds a connection, or replaces its options.
     pub(crate) fn begin(&self, tracker: &Arc<Tracker>) {
-        let mut tables = self.tables.lock();
-        let table = tables.entry(tracker.audience).or_default();
-        let trackers = if tracker.options.broadcast { &mut table.broadcasts } else { &mut table.readers };
-        if trackers.insert(tracker.client.id, Arc::clone(tracker)).is_none() {
-            self.clients.fetch_add(1, Ordering::SeqCst);
+        let mut all_keys = None;
+        let mut is_new = false;
+        for tables in &mut self.lock_all() {
+            let table = tables.entry(tracker.audience).or_default();
+            table.all_keys = Arc::clone(all_keys.get_or_insert_with(|| Arc::clone(&table.all_keys)));
+            let trackers = if tracker.options.broadcast { &mut table.broadcasts } else { &mut table.readers };
+            is_new = trackers.insert(tracker.client.id, Arc::clone(tracker)).is_none();
         }
+        self.clients.fetch_add(is_new.into(), Ordering::SeqCst);
     }
 
     pub(crate) fn end(&self, tracker: &Tracker) {
-        let mut tables = self.tables.lock();
         let id = tracker.client.id;
-        let Some(table) = tables.get_mut(&tracker.audience) else { return };
-        if table.readers.remove(&id).or(table.broadcasts.remove(&id)).is_some() {
-            self.clients.fetch_sub(1, Ordering::SeqCst);
+        let mut was_known = false;
+        let mut freed_after_unlocking = Vec::new();
+        for tables in &mut self.lock_all() {
+            let Some(table) = tables.get_mut(&tracker.audience) else { return };
+            was_known = table.readers.remove(&id).or(table.broadcasts.remove(&id)).is_some();
+            if table.readers.is_empty() && table.broadcasts.is_empty() {
+                freed_after_unlocking.push(tables.remove(&tracker.audience));
+            }
         }
-        if table.readers.is_empty() && table.broadcasts.is_empty() {
-            let _freed_after_unlocking = tables.remove(&tracker.audience);
-            drop(tables);
-        }
+        self.clients.fetch_sub(was_known.into(), Ordering::SeqCst);
     }
 
     /// Records that a connection is about to read a key.
     pub(crate) fn record_read(&self, audience: Audience, client: u64, key: &[u8]) {
-        let mut tables = self.tables.lock();
-        let table = tables.entry(audience).or_default();
+        let mut tables = self.part_of(key).lock();
+        let Some(table) = tables.get_mut(&audience) else { return };
         let ids = table.keys.entry(key.into()).or_default();
+        let is_new = ids.is_empty();
         table.items -= ids.len();
         if ids.insert(client) && ids.len() >= READERS_SWEPT_MIN && ids.len().is_power_of_two() {
             // A key that never changes would collect every connection that ever read it.
             ids.retain(|id| *id == client || table.readers.contains_key(id));
         }
         table.items += ids.len();
-        self.evict(&mut tables);
+        if is_new {
+            table.all_keys.fetch_add(1, Ordering::Relaxed);
+            let is_full = self.is_over_limit(&tables);
+            drop(tables);
+            if is_full {
+                self.evict();
+            }
+        }
     }
 
     /// Invalidates a key for one connection, whether or not it was recorded as a reader.
     pub(crate) fn invalidate_for(&self, audience: Audience, client: u64, key: &[u8]) {
-        if let Some(tracker) = self.tables.lock().get(&audience).and_then(|table| table.readers.get(&client)) {
+        if let Some(tracker) = self.part_of(key).lock().get(&audience).and_then(|table| table.readers.get(&client)) {
             tracker.invalidate(key, None);
         }
     }
 
     /// Invalidates a key for one connection, if that connection has read it.
     pub(crate) fn forget_read(&self, audience: Audience, client: u64, key: &[u8]) {
-        if let Some(table) = self.tables.lock().get_mut(&audience) {
+        if let Some(table) = self.part_of(key).lock().get_mut(&audience) {
             table.invalidate(key, |tracker| tracker.client.id != client);
         }
     }
@@ -174,7 +199,7 @@ impl Tracking {
 
     /// Sends the invalidations for a key that `writer` has changed.
     pub(crate) fn changed(&self, audience: Audience, key: &[u8], writer: u64) {
-        let mut tables = self.tables.lock();
+        let mut tables = self.part_of(key).lock();
         let Some(table) = tables.get_mut(&audience) else { return };
         let is_own = |tracker: &Tracker| tracker.options.no_loop && tracker.writer == writer;
         // Keep the writer as a reader: it may have read the key again before the event for its own change arrived.
@@ -189,28 +214,34 @@ impl Tracking {
     /// Tells the selected clients to drop their whole caches.
     pub(crate) fn flush(&self, select: impl Fn(Audience) -> bool) {
         let mut freed_after_unlocking = Vec::new();
-        for (_, table) in self.tables.lock().iter_mut().filter(|(audience, _)| select(**audience)) {
-            freed_after_unlocking.push(std::mem::take(&mut table.keys));
-            table.items = 0;
-            table.readers.values().chain(table.broadcasts.values()).for_each(|tracker| tracker.flush());
+        let mut parts = self.lock_all();
+        for (number, tables) in parts.iter_mut().enumerate() {
+            for (_, table) in tables.iter_mut().filter(|(audience, _)| select(**audience)) {
+                freed_after_unlocking.push(std::mem::take(&mut table.keys));
+                table.items = 0;
+                if number == 0 {
+                    table.all_keys.store(0, Ordering::Relaxed);
+                    table.readers.values().chain(table.broadcasts.values()).for_each(|tracker| tracker.flush());
+                }
+            }
         }
     }
 
     /// The audiences that get invalidations only from this member.
     pub(crate) fn direct_audiences(&self) -> Vec<Audience> {
-        self.tables.lock().keys().copied().filter(|audience| !audience.is_proxied).collect()
+        self.any_part().lock().keys().copied().filter(|audience| !audience.is_proxied).collect()
     }
 
-    /// Invalidates keys whose slots have left this shard. Checks the next `count` keys after `after`, and returns the
-    /// last one if there may be more.
+    /// Invalidates keys whose slots have left this shard. Checks a part's next `count` keys after `after`, and
+    /// returns the last one if there may be more.
     pub(crate) fn forget_moved(
         &self,
-        audience: Audience,
+        (audience, part): (Audience, usize),
         after: Option<&[u8]>,
         count: usize,
         has_left: impl Fn(&[u8]) -> bool,
     ) -> Option<Box<[u8]>> {
-        let mut tables = self.tables.lock();
+        let mut tables = self.parts.get(part)?.lock();
         let table = tables.get_mut(&audience)?;
         let range = (after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
         let checked: Vec<_> = table.keys.range::<[u8], _>(range).take(count).map(|(key, _)| key.clone()).collect();
@@ -222,27 +253,51 @@ impl Tracking {
     /// because it is unknown which keys they cache.
     pub(crate) fn update_slots(&self, slots: &SlotStates) {
         if self.were_served.lock().follow(slots) {
-            let tables = self.tables.lock();
+            let tables = self.any_part().lock();
             let direct = tables.iter().filter(|(audience, _)| !audience.is_proxied);
             direct.flat_map(|(_, table)| table.broadcasts.values()).for_each(|tracker| tracker.flush());
         }
     }
 
-    /// Enforces the key limit by evicting from the largest table, so that one bucket cannot empty other tenants'
+    /// Enforces the key limit by evicting from the largest audience, so that one bucket cannot empty other tenants'
     /// caches.
-    fn evict(&self, tables: &mut BTreeMap<Audience, Table>) {
-        let keys_max @ 1.. = self.keys_max() else { return };
-        for _ in keys_max..tables.values().map(|table| table.keys.len()).sum() {
-            if let Some(table) = tables.values_mut().max_by_key(|table| table.keys.len())
+    fn evict(&self) {
+        while let Some(part) = self.parts.get(self.evictions.load(Ordering::Relaxed) % PARTS) {
+            let mut tables = part.lock();
+            if !self.is_over_limit(&tables) {
+                return;
+            }
+            self.evictions.fetch_add(1, Ordering::Relaxed);
+            if let Some(table) = tables.values_mut().max_by_key(|table| table.all_keys())
                 && let Some(key) = table.keys.keys().next().cloned()
             {
                 table.invalidate(&key, |_| false);
             }
         }
     }
+
+    fn is_over_limit(&self, tables: &BTreeMap<Audience, Table>) -> bool {
+        (1..tables.values().map(Table::all_keys).sum()).contains(&self.keys_max())
+    }
+
+    fn part_of(&self, key: &[u8]) -> &Part {
+        self.parts.get(self.hasher.hash_one(key) as usize % PARTS).unwrap_or(self.any_part())
+    }
+
+    fn any_part(&self) -> &Part {
+        &self.parts[0]
+    }
+
+    fn lock_all(&self) -> [MutexGuard<'_, BTreeMap<Audience, Table>>; PARTS] {
+        self.parts.each_ref().map(Mutex::lock)
+    }
 }
 
 impl Table {
+    fn all_keys(&self) -> usize {
+        self.all_keys.load(Ordering::Relaxed)
+    }
+
     /// Sends an invalidation to a key's readers and forgets them, except for the spared ones.
     fn invalidate(&mut self, key: &[u8], is_spared: impl Fn(&Tracker) -> bool) {
         let Some(ids) = self.keys.get_mut(key) else { return };
@@ -257,6 +312,7 @@ impl Table {
         self.items += ids.len();
         if ids.is_empty() {
             self.keys.remove(key);
+            self.all_keys.fetch_sub(1, Ordering::Relaxed);
         }
     }
 }
@@ -269,8 +325,9 @@ mod tests {
     fn a_key_that_never_changes_forgets_readers_that_have_gone() {
         let tracking = Tracking::default();
         let audience = Audience { namespace: None, is_proxied: false };
+        tracking.part_of(b"k").lock().insert(audience, Table::default());
         (1..10_000).for_each(|client| tracking.record_read(audience, client, b"k"));
-        let readers = tracking.tables.lock()[&audience].keys[&b"k"[..]].clone();
+        let readers = tracking.part_of(b"k").lock()[&audience].keys[&b"k"[..]].clone();
         assert!(readers.len() <= 16 && readers.contains(&9_999), "{} readers", readers.len());
         assert_eq!(tracking.totals().items, readers.len());
     }
