@@ -17,10 +17,7 @@ use crate::time::UnixMs;
 pub(crate) fn del(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, keys @ ..] = args else { return Err(CommandError::Syntax) };
     let mut deleted = 0;
-    for key in keys {
-        let key = txn.key(key);
-        deleted += i64::from(txn.delete(&key));
-    }
+    txn.for_each_key(keys, |key| *key, |txn, key, _| deleted += i64::from(txn.delete(key)));
     reply.integer(deleted);
     Ok(())
 }

@@ -101,18 +101,17 @@ impl LcsTable {
         let cells = columns.checked_mul(a.len() + 1).filter(|cells| *cells <= bytes_max / size_of::<u32>());
         let too_long =
             CommandError::Other("ERR Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len");
-        let mut lengths = Vec::with_capacity(cells.ok_or(too_long)?);
-        lengths.resize(columns, 0);
-        for byte in a {
-            // The index at which the previous row starts, and the value of the cell to the left.
-            let above = lengths.len() - columns;
+        let mut lengths = vec![0; cells.ok_or(too_long)?];
+        let mut rows = lengths.chunks_exact_mut(columns);
+        let mut above: &[u32] = rows.next().unwrap_or_default();
+        for (byte, row) in a.iter().zip(rows) {
             let mut left = 0;
-            lengths.push(0);
-            for (column, other) in b.iter().enumerate() {
-                let at = |column: usize, lengths: &[u32]| lengths.get(above + column).copied().unwrap_or(0);
-                left = if byte == other { at(column, &lengths) + 1 } else { at(column + 1, &lengths).max(left) };
-                lengths.push(left);
+            for ((cell, [diagonal, up]), other) in row.iter_mut().skip(1).zip(above.array_windows()).zip(b) {
+                // Without a branch, which would often be mispredicted. A match never gives less than a neighbour.
+                left = (diagonal + u32::from(byte == other)).max(*up).max(left);
+                *cell = left;
             }
+            above = row;
         }
         Ok(Self { columns, lengths })
     }

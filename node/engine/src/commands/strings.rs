@@ -140,15 +140,15 @@ pub(crate) fn getex(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> 
 pub(crate) fn mget(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let [_, keys @ ..] = args else { return Err(CommandError::Syntax) };
     reply.array(keys.len());
-    for key in keys {
-        let key = txn.key(key);
+    let reply_key = |txn: &mut Txn<'_>, key: &Key<'_>, _: &_| {
         txn.count_next_lookup();
-        match txn.entry(&key).map(|entry| reply_value(entry, reply)) {
+        match txn.entry(key).map(|entry| reply_value(entry, reply)) {
             Some(Ok(())) => {}
             None | Some(Err(CommandError::WrongType)) => reply.null(),
             Some(Err(error)) => reply.error(&error.to_string()),
         }
-    }
+    };
+    txn.for_each_key(keys, |key| *key, reply_key);
     Ok(())
 }
 
@@ -384,10 +384,7 @@ fn put(txn: &mut Txn<'_>, key: &Key<'_>, value: &[u8], expires_at: Option<UnixMs
 }
 
 fn put_all(txn: &mut Txn<'_>, pairs: &[[&[u8]; 2]]) {
-    for [key, value] in pairs {
-        let key = txn.key(key);
-        put(txn, &key, value, None);
-    }
+    txn.for_each_key(pairs, |[key, _]| key, |txn, key, [_, value]| put(txn, key, value, None));
 }
 
 fn add(txn: &mut Txn<'_>, key: &[u8], by: i64, reply: &mut ReplyBuf) -> CommandResult {

@@ -7,12 +7,14 @@ use std::sync::Mutex;
 
 use ringmaster_ring::{Database, Slot};
 
-use super::{Engine, KeyLocation, LaneLocks};
+use super::{Engine, KeyLocation, LaneLocks, Txn};
 use crate::invariant::OrBug;
-use crate::keyspace::{Entry, Kind, Lane, SlotTable, Value, index_in_lane, lane_of, prefetch};
+use crate::keyspace::{Entry, Key, Kind, Lane, SlotTable, Value, index_in_lane, lane_of, prefetch};
 
 /// How many keys are prefetched at once.
 pub const PREFETCH_MAX: usize = 32;
+/// A request with fewer keys does not prefetch them.
+const REQUEST_KEYS_MIN: usize = 4;
 /// Less data than this stays in the CPU caches anyway, which hold a megabyte or two. Debug builds use a low threshold,
 /// so that tests with little data prefetch too.
 const CPU_CACHE_BYTES: u64 = if cfg!(debug_assertions) { 1 << 10 } else { 1 << 20 };
@@ -64,10 +66,7 @@ impl Engine {
         let mut count = 0;
         for (item, key) in batch.iter_mut().zip(keys) {
             (*item, count) = ((key, ()), count + 1);
-            if let Some(tables) = self.lanes.table_addrs.get(lane_of(key.slot)) {
-                let offset = index_in_lane(key.slot) * size_of::<SlotTable>();
-                prefetch(std::ptr::without_provenance::<SlotTable>(tables.wrapping_add(offset)));
-            }
+            self.lanes.prefetch_table(key.slot);
         }
         let keys = batch.get_mut(..count)?;
         let first = *keys.first()?;
@@ -108,7 +107,50 @@ impl Engine {
     }
 }
 
+impl Txn<'_> {
+    /// Calls `visit` with the key of each item. The keys of a batch are prefetched together, so that their cache misses
+    /// overlap.
+    pub(crate) fn for_each_key<'k, T>(
+        &mut self,
+        items: &[T],
+        name_of: impl Fn(&T) -> &'k [u8],
+        mut visit: impl FnMut(&mut Self, &Key<'k>, &T),
+    ) {
+        if items.len() < REQUEST_KEYS_MIN || !self.engine.should_prefetch() {
+            return items.iter().for_each(|item| visit(self, &self.key(name_of(item)), item));
+        }
+        for batch in items.chunks(PREFETCH_MAX) {
+            let keys: Vec<_> = batch.iter().map(|item| self.key(name_of(item))).collect();
+            self.prefetch_held(&keys);
+            keys.iter().zip(batch).for_each(|(key, item)| visit(self, key, item));
+        }
+    }
+
+    /// Like [`Engine::prefetch`], for keys whose lanes this execution holds.
+    fn prefetch_held(&self, keys: &[Key<'_>]) {
+        keys.iter().for_each(|key| self.engine.lanes.prefetch_table(key.slot));
+        let in_lanes: Vec<_> = keys.iter().map(|key| (self.lane(key), key)).collect();
+        let mut step = 0;
+        while in_lanes
+            .iter()
+            .fold(false, |more, (lane, key)| more | lane.prefetch_lookup(key.db, key.slot, key.hash, step))
+        {
+            step += 1;
+        }
+        let entries = in_lanes.iter().filter_map(|(lane, key)| lane.likely_entry(key.db, key.slot, key.hash));
+        entries.for_each(|entry| entry.prefetch(2));
+    }
+}
+
 impl LaneLocks {
+    #[inline]
+    fn prefetch_table(&self, slot: Slot) {
+        if let Some(tables) = self.table_addrs.get(lane_of(slot)) {
+            let offset = index_in_lane(slot) * size_of::<SlotTable>();
+            prefetch(std::ptr::without_provenance::<SlotTable>(tables.wrapping_add(offset)));
+        }
+    }
+
     /// Calls `action` with step 0 for all keys, then with step 1 for the keys for which it returned `true`, and so on.
     /// Reorders the keys.
     #[inline(always)]

@@ -67,6 +67,21 @@ impl Block {
         is_half_empty(self.len(), self.elements().len())
     }
 
+    /// Appends an element if it fits the limits and the allocation, and returns whether it did. Most elements of a list
+    /// come this way, and need none of the searching and counting of [`splice`](Self::splice).
+    #[inline]
+    pub(super) fn push_in_place(&mut self, value: Item<'_>) -> bool {
+        with_encoded(Some([value]), |parts, size| {
+            let end = self.bytes.len() + size;
+            let fits = end <= self.bytes.capacity().min(BLOCK_BYTES_MAX) && self.len() < BLOCK_LEN_MAX;
+            if fits {
+                parts.iter().for_each(|part| self.bytes.extend_from_slice(part));
+                self.len += 1;
+            }
+            fits
+        })
+    }
+
     /// Replaces a range of elements with one element, or with none.
     pub(super) fn splice(&mut self, range: Range<usize>, value: Option<Item<'_>>) {
         if value.is_none() && range.len() == self.len() {

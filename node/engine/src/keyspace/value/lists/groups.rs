@@ -84,6 +84,14 @@ impl Groups {
 
     /// Inserts an element before the one at `index`, or at the end.
     pub(super) fn insert(&mut self, index: usize, value: Item<'_>) {
+        if index == self.len
+            && let Some(group) = self.groups.last_mut()
+            && group.blocks.back_mut().is_some_and(|block| block.push_in_place(value))
+        {
+            group.len += 1;
+            self.len += 1;
+            return;
+        }
         let position = self.make_room(self.position(index).unwrap_or_else(|| self.end()), value);
         self.change(position, |block| block.splice(position.index..position.index, Some(value)));
     }
