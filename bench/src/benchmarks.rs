@@ -82,6 +82,8 @@ pub(crate) struct Bench<'a> {
     pub(crate) duration: Duration,
     /// How many keys `one-address` uses.
     pub(crate) keys: u64,
+    /// What the sweep draws its sizes, shapes and options from.
+    pub(crate) seed: u64,
     /// The folder of traces.
     pub(crate) traces: Option<&'a Path>,
     /// The folders from which `compression` takes its values, and how much it takes from each.

@@ -23,7 +23,7 @@ pub(crate) enum Protocol {
 const ELEMENTS: u64 = 4;
 /// The exponent of Zipf's law, as in YCSB (Cooper et al., SoCC 2010).
 const ZIPF_EXPONENT: f64 = 0.99;
-const VALUE_BYTES_MAX: usize = 16 << 10;
+const VALUE_BYTES_MAX: usize = 256 << 10;
 /// A value is its key followed by a slice of `LETTERS`. The slice starts at one of this many offsets.
 const LETTER_OFFSETS: usize = 251;
 static LETTERS: LazyLock<Vec<u8>> = LazyLock::new(|| {
@@ -45,7 +45,7 @@ pub(crate) struct Load {
     pub(crate) keys: u64,
     /// Whether some keys are more popular than others, by Zipf's law.
     pub(crate) is_zipf: bool,
-    /// The size of string values, from 16 to 16,384.
+    /// The size of string values, from 16 bytes to 256 KiB.
     pub(crate) value_bytes: usize,
 }
 

@@ -79,6 +79,9 @@ struct Options {
     /// How many keys `one-address` uses.
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..))]
     keys: u64,
+    /// Makes the sweep draw other sizes, shapes and options than those of its table.
+    #[arg(long, default_value_t = 0)]
+    seed: u64,
     /// The folder of traces that `traces`, `trace-layouts` and `hit-curve` replay.
     #[arg(long)]
     traces: Option<PathBuf>,
@@ -157,6 +160,7 @@ fn main() -> anyhow::Result<()> {
         rounds,
         duration,
         keys,
+        seed: options.seed,
         traces,
         corpora: &options.corpus,
         corpus_bytes_max: options.megabytes * 1_000_000,

@@ -3,7 +3,7 @@
 
 mod deployment;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::process::{Child, Command, Stdio};
 use std::time::Instant;
 
@@ -16,6 +16,8 @@ use crate::load::{Load, Protocol, Request};
 use crate::results::Measure;
 
 const ROUNDS: usize = 7;
+/// Loads with large values have so few keys that the values take this much.
+const LARGE_VALUES_BYTES: u64 = 32 << 20;
 pub(crate) const BASELINE_NAME: &str = "Valkey with a replica, µs";
 pub(crate) const BOTH_MEMBERS_NAME: &str = "both members of 1 × 2";
 
@@ -41,6 +43,9 @@ enum Entry {
     Proxy,
     ProxyAtReplica,
     Http,
+    Memcached,
+    /// A sidecar, whose Service leads to a replica.
+    Sidecar,
 }
 
 const fn row(name: &'static str, topology: Topology, entry: Entry, user: Option<&'static str>) -> Row {
@@ -48,12 +53,16 @@ const fn row(name: &'static str, topology: Topology, entry: Entry, user: Option<
 }
 
 const BASELINE: Row = row(BASELINE_NAME, Topology::Valkey, Entry::Primary, None);
-const ROWS: [Row; 11] = [
+const ROWS: [Row; 15] = [
     row("Valkey with `WAIT 1`", Topology::Valkey, Entry::PrimaryWithWait, None),
     row("primary of 1 × 2", Topology::OneShard, Entry::Primary, None),
     row("primary of 1 × 2, before", Topology::OneShardBefore, Entry::Primary, None),
     row("replica of 1 × 2", Topology::OneShard, Entry::Replica, None),
     row(BOTH_MEMBERS_NAME, Topology::OneShard, Entry::Both, None),
+    row("sidecar of 1 × 2", Topology::OneShard, Entry::Sidecar, None),
+    row("memcached of 1 × 2, at a primary", Topology::OneShard, Entry::Memcached, None),
+    row("primary of 1 × 2, four threads", Topology::FourThreads, Entry::Primary, None),
+    row("sidecar of 3 × 2", Topology::ThreeShards, Entry::Sidecar, Some("default")),
     row("port 6378 of 3 × 2, at a primary", Topology::ThreeShards, Entry::Proxy, Some("default")),
     row("port 6378 of 3 × 2, at a replica", Topology::ThreeShards, Entry::ProxyAtReplica, Some("default")),
     row("bucket of 3 × 2, at a primary", Topology::ThreeShards, Entry::Proxy, Some("spread")),
@@ -68,15 +77,24 @@ struct Column {
     request: Request,
     clients: usize,
     depth: usize,
+    value_bytes: usize,
 }
 
-/// Reads come first: the HTTP client checks the values, which valkey-benchmark overwrites.
-const COLUMNS: [Column; 5] = [
-    Column { name: "GET, P=1", request: Request::Get, clients: CONNECTIONS, depth: 1 },
-    Column { name: "GET, P=16", request: Request::Get, clients: CONNECTIONS, depth: 16 },
-    Column { name: "SET, P=1", request: Request::Set, clients: CONNECTIONS, depth: 1 },
-    Column { name: "SET, P=16", request: Request::Set, clients: CONNECTIONS, depth: 16 },
-    Column { name: "SET, one client", request: Request::Set, clients: 1, depth: 1 },
+const fn column(name: &'static str, request: Request, clients: usize, depth: usize, value_bytes: usize) -> Column {
+    Column { name, request, clients, depth, value_bytes }
+}
+
+/// For each size, reads come first: our own client checks the values, which valkey-benchmark overwrites.
+const COLUMNS: [Column; 9] = [
+    column("GET, P=1", Request::Get, CONNECTIONS, 1, 64),
+    column("GET, P=16", Request::Get, CONNECTIONS, 16, 64),
+    column("SET, P=1", Request::Set, CONNECTIONS, 1, 64),
+    column("SET, P=16", Request::Set, CONNECTIONS, 16, 64),
+    column("SET, one client", Request::Set, 1, 1, 64),
+    column("GET, 16 KiB", Request::Get, 8, 1, 16 << 10),
+    column("SET, 16 KiB", Request::Set, 8, 1, 16 << 10),
+    column("GET, 256 KiB", Request::Get, 8, 1, 256 << 10),
+    column("SET, 256 KiB", Request::Set, 8, 1, 256 << 10),
 ];
 
 pub(crate) fn run(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
@@ -91,13 +109,18 @@ pub(crate) fn run(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
     }
     let mut targets: Vec<Target<'_>> = Vec::new();
     for row in &rows {
-        let target = Target { bench, row, deployment: deployments.get(&row.topology).context(row.name)? };
-        if !targets.iter().any(|other| (other.row.topology, other.row.user) == (row.topology, row.user)) {
-            target.fill().context(row.name)?;
-        }
-        targets.push(target);
+        targets.push(Target { bench, row, deployment: deployments.get(&row.topology).context(row.name)? });
     }
-    let costs = COLUMNS.iter().map(|column| measure(bench, &targets, column)).collect::<anyhow::Result<Vec<_>>>()?;
+    let mut costs = Vec::new();
+    let mut filled = BTreeSet::new();
+    for column in &COLUMNS {
+        for target @ Target { row, .. } in &targets {
+            if filled.insert((row.topology, row.user, column.value_bytes)) {
+                target.fill(column).context(row.name)?;
+            }
+        }
+        costs.push(measure(bench, &targets, column)?);
+    }
     Ok(rows.iter().map(|row| ratios(row.name, &costs)).collect())
 }
 
@@ -143,21 +166,23 @@ struct Target<'a> {
 }
 
 impl Target<'_> {
-    fn load(&self, request: Request) -> Load {
-        Load { keys: self.bench.keys, ..request.load() }
+    fn load(&self, &Column { request, value_bytes, .. }: &Column) -> Load {
+        let keys = if value_bytes > 1 << 10 { LARGE_VALUES_BYTES / value_bytes as u64 } else { self.bench.keys };
+        Load { keys, value_bytes, ..request.load() }
     }
 
-    fn fill(&self) -> anyhow::Result<()> {
+    fn fill(&self, column: &Column) -> anyhow::Result<()> {
         let entry = match self.row.entry {
             Entry::Http => Entry::Proxy,
-            Entry::Both => Entry::Primary,
+            Entry::Both | Entry::Memcached => Entry::Primary,
             entry => entry,
         };
         let mut client = Client::connect(self.deployment.port(entry)?, Protocol::Resp, 4, 1)?;
         if let Some(user) = self.row.user {
             client.authenticate(user, PASSWORD)?;
         }
-        client.closed_loop(self.load(Request::Set), 128, StopAfter::Count(self.bench.keys))?;
+        let load = self.load(column).fill_load();
+        client.closed_loop(load, if load.value_bytes > 1 << 10 { 1 } else { 128 }, StopAfter::Count(load.keys))?;
         self.deployment.await_replicas()
     }
 
@@ -179,10 +204,10 @@ impl Target<'_> {
     /// Returns how many requests were answered. An error reply fails the run.
     fn send(&self, column: &Column, batches: usize, round: usize) -> anyhow::Result<u64> {
         let entries = match self.row.entry {
-            Entry::Http => {
-                let port = self.deployment.port(Entry::Http)?;
-                let mut client = Client::connect(port, deployment::HTTP, column.clients, seed(round))?;
-                let load = self.load(column.request);
+            entry @ (Entry::Http | Entry::Memcached) => {
+                let protocol = if entry == Entry::Http { deployment::HTTP } else { Protocol::Memcached };
+                let mut client = Client::connect(self.deployment.port(entry)?, protocol, column.clients, seed(round))?;
+                let load = self.load(column);
                 let stop = StopAfter::Time(self.bench.duration);
                 return Ok(client.closed_loop(load, column.depth, stop)?.operations);
             }
@@ -202,7 +227,7 @@ impl Target<'_> {
 
     fn start_clients(&self, entry: Entry, column: &Column, requests: usize, round: usize) -> anyhow::Result<Child> {
         let port = self.deployment.port(entry)?;
-        let load = self.load(column.request);
+        let load = self.load(column);
         let mut command = Command::new(&self.bench.programs.valkey_benchmark);
         command.args(["-h", "127.0.0.1", "-p", &port.to_string(), "-q", "--seed", &(round + 1).to_string()]);
         command.args(["-r", &load.keys.to_string(), "-d", &load.value_bytes.to_string()]);

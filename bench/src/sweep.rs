@@ -50,7 +50,7 @@ fn sweep(bench: &Bench<'_>, rounds: usize) -> anyhow::Result<Vec<Measure>> {
         in_parallel(&servers, |server| Ok(redis::cmd("COMMAND").arg("LIST").query(&mut server.connect()?)?))?;
     let mut measures = Vec::new();
     let mut set_ups = BTreeMap::new();
-    for row in rows::all()? {
+    for row in rows::all(bench.seed)? {
         // Only a competitor may lack a command. Ringmaster is then measured alone.
         let able = servers.iter().zip(&known).filter(|(server, known)| {
             !server.kind.is_competitor() || row.command_names().all(|name| known.contains(&name))
@@ -58,7 +58,8 @@ fn sweep(bench: &Bench<'_>, rounds: usize) -> anyhow::Result<Vec<Measure>> {
         let able: Vec<&Server> = able.map(|(server, _)| server).collect();
         for size in row.sizes.into_iter().filter(|size| bench.is_selected(&row.name_at(*size))) {
             let empty = Measure::new_cost(row.name_at(size), None);
-            let set_up = &*set_ups.entry((row.set_up, size)).or_insert_with(|| Commands::expand(row.set_up, size, &[]));
+            let set_up =
+                &*set_ups.entry((row.set_up.clone(), size)).or_insert_with(|| Commands::expand(&row.set_up, size, &[]));
             let prepared = in_parallel(&able, |server| prepare(server, set_up, &row, size).context(server.kind.name()));
             let measured = prepared.and_then(|prepared| measure(bench, &prepared, rounds, empty.clone()));
             measures.push(measured.unwrap_or_else(|error| Measure { failure: Some(format!("{error:#}")), ..empty }));
@@ -76,7 +77,7 @@ fn prepare<'a>(server: &'a Server, set_up: &Commands, row: &Row, size: usize) ->
     client.closed_loop(set_up, 1, StopAfter::Count(1)).context("set-up")?;
     let dump: Vec<u8> =
         if row.request.contains("$dump") { redis::cmd("DUMP").arg("a").query(&mut connection)? } else { Vec::new() };
-    let request = Commands::expand(row.request, size, &dump);
+    let request = Commands::expand(&row.request, size, &dump);
     let mut send = || anyhow::Ok(client.closed_loop(&request, 1, StopAfter::Count(1))?.elapsed);
     let first = send()?;
     let before = data_sizes(&mut connection)?;

@@ -60,6 +60,8 @@ pub(super) enum Topology {
     OneShard,
     /// As `OneShard`, with the node binary given by `--before`.
     OneShardBefore,
+    /// As `OneShard`, with four serving threads in each member.
+    FourThreads,
     ThreeShards,
 }
 
@@ -69,7 +71,8 @@ pub(super) struct Deployment {
     folder: PathBuf,
     processes: Vec<KillOnDrop>,
     playground: Option<Playground>,
-    /// The processes whose CPU time is measured. The playground stands in for Kubernetes, and is left out.
+    /// The processes whose CPU time is measured. The playground, which stands in for Kubernetes, and the sidecar are left
+    /// out.
     pids: Vec<u32>,
     entries: Vec<(Entry, u16)>,
     /// The ports of the primaries that reply before their replica has a write.
@@ -87,6 +90,10 @@ impl Deployment {
             Topology::OneShardBefore => {
                 let node = programs.before.as_ref().context("--before is missing")?;
                 new.start_ringmaster(programs, node, ONE_SHARD, 1, None)?;
+            }
+            Topology::FourThreads => {
+                let manifest = ONE_SHARD.replace("threads: 1", "threads: 4");
+                new.start_ringmaster(programs, &programs.node, &manifest, 1, None)?;
             }
             Topology::ThreeShards => {
                 new.start_ringmaster(programs, &programs.node, THREE_SHARDS, 3, Some("default"))?;
@@ -168,14 +175,19 @@ impl Deployment {
         let playground = self.playground.insert(programs.playground(node, manifest, &[])?);
         let (primary, replica) = retry(|| roles(playground, shards))?;
         self.pids = playground.processes().iter().map(Process::id).collect();
+        let sidecar = free_port();
+        let route = format!("{sidecar}=127.0.0.1:{}", replica.client);
+        self.spawn(Command::new(node).args(["sidecar", "--http-port=0", &route]))?;
         self.entries = vec![
             (Entry::Primary, primary.client),
             (Entry::Replica, replica.client),
             (Entry::Proxy, primary.proxy),
             (Entry::ProxyAtReplica, replica.proxy),
             (Entry::Http, primary.http_api),
+            (Entry::Memcached, primary.memcached),
+            (Entry::Sidecar, sidecar),
         ];
-        await_reply(replica.proxy, user, "DBSIZE")
+        [replica.proxy, sidecar].into_iter().try_for_each(|port| await_reply(port, user, "DBSIZE"))
     }
 }
 

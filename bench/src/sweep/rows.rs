@@ -2,6 +2,7 @@
 //!
 //! A section opens with `[VALUE SMALL LARGE] SET-UP`. Each line below it is a row: a request of one or more commands
 //! that leaves the keys at a steady size. The row is named after its first command, unless it starts with `name:`.
+//! A seed other than 0 draws other sizes, shapes and options, so that tuning for the table's own does not pay.
 //!
 //! | notation | meaning |
 //! |---|---|
@@ -9,6 +10,8 @@
 //! | `{ … }` | repeats the words, with `#` counting from 1 to the size |
 //! | `$n`, `$h` | the size, and half of it |
 //! | `$v` | as many letters as the size |
+//! | `m1`, `n$h` and so on | members. A seed gives all those of a section a common prefix of up to 80 letters |
+//! | `A\|B,C\|` | options: `A`, or `B C`, or nothing. Without a seed, the first |
 //! | `~` | a space within an argument |
 //! | `$header`, `$newline`, `$padding` | `#!lua`, a line break, and 190 letters |
 //! | `$dump` | the server's own reply to `DUMP a` |
@@ -17,7 +20,7 @@
 use anyhow::Context as _;
 
 use crate::client::Requests;
-use crate::load::{ExpectedReply, Protocol, append_command};
+use crate::load::{ExpectedReply, Protocol, append_command, scrambled};
 
 const TABLE: &str = include_str!("rows.txt");
 const SCRIPT: &str = "return redis.call('get', KEYS[1])";
@@ -30,11 +33,11 @@ pub(super) struct Row {
     /// The measured command in lower case, and optionally a word for the variant.
     name: String,
     /// What the set-up creates, such as `hash`.
-    value: &'static str,
+    value: String,
     /// Small, large, and ten times as large: bytes of a string, otherwise elements or keys.
     pub(super) sizes: [usize; 3],
-    pub(super) set_up: &'static str,
-    pub(super) request: &'static str,
+    pub(super) set_up: String,
+    pub(super) request: String,
 }
 
 /// Commands in RESP, which a client sends as one request.
@@ -44,7 +47,14 @@ pub(super) struct Commands {
     count: usize,
 }
 
-pub(super) fn all() -> anyhow::Result<Vec<Row>> {
+/// Draws what a seed varies. With the seed 0, it takes what the table says.
+struct Draws {
+    seed: u64,
+    count: u64,
+}
+
+pub(super) fn all(seed: u64) -> anyhow::Result<Vec<Row>> {
+    let mut draws = Draws { seed, count: 0 };
     let mut rows = Vec::new();
     let mut section = None;
     for line in TABLE.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
@@ -52,16 +62,52 @@ pub(super) fn all() -> anyhow::Result<Vec<Row>> {
             let [value, small, large] = header.split(' ').collect::<Vec<_>>()[..] else {
                 anyhow::bail!("a section needs a name and two sizes: {line}");
             };
-            let small: usize = small.parse()?;
-            let large: usize = large.parse()?;
-            section = Some((value, [small, large, 10 * large], set_up));
+            let small = draws.size_near(small.parse()?);
+            let large = draws.size_near(large.parse()?);
+            let prefix = letters(if set_up.contains("m#") { draws.among(&[0, 0, 8, 20, 36, 80]) } else { 0 });
+            let value = if prefix.is_empty() { value.to_owned() } else { format!("{value}+{}", prefix.len()) };
+            section = Some((value, [small, large, 10 * large], draws.words(set_up, &prefix).0, prefix));
             continue;
         }
-        let (value, sizes, set_up) = section.with_context(|| format!("a row precedes the first section: {line}"))?;
+        let (value, sizes, set_up, prefix) =
+            section.clone().with_context(|| format!("a row precedes the first section: {line}"))?;
         let (name, request) = line.split_once(": ").unwrap_or((first_word(line), line));
-        rows.push(Row { name: name.to_ascii_lowercase(), value, sizes, set_up, request });
+        let (request, options) = draws.words(request, &prefix);
+        rows.push(Row { name: format!("{name}{options}").to_ascii_lowercase(), value, sizes, set_up, request });
     }
     Ok(rows)
+}
+
+impl Draws {
+    fn among<T: Copy + Default>(&mut self, choices: &[T]) -> T {
+        self.count += 1;
+        let number = if self.seed == 0 { 0 } else { scrambled(scrambled(self.seed) ^ self.count) };
+        choices.get(number as usize % choices.len()).copied().unwrap_or_default()
+    }
+
+    fn size_near(&mut self, size: usize) -> usize {
+        size * self.among(&[100, 60, 70, 80, 130, 160, 200, 260]) / 100
+    }
+
+    /// Chooses a template's options, and gives its members the prefix. Also returns the options that are not the first.
+    fn words(&mut self, template: &str, prefix: &str) -> (String, String) {
+        let mut words = Vec::new();
+        let mut chosen = String::new();
+        for word in template.split(' ') {
+            let options = Vec::from_iter(word.split('|'));
+            let option = self.among(&options);
+            if options.first() != Some(&option) {
+                chosen += &format!(" ({})", option.replace(',', " "));
+            }
+            words.extend(if options.len() > 1 { option.split(',').collect() } else { vec![word] });
+        }
+        let with_prefix = |word: &str| {
+            let (bound, name) = word.split_at(usize::from(word.starts_with('[')));
+            let is_member = matches!(name.as_bytes(), [b'm' | b'n', b'#' | b'$' | b'0'..=b'9', ..]);
+            format!("{bound}{}{name}", if is_member { prefix } else { "" })
+        };
+        (words.into_iter().map(with_prefix).collect::<Vec<_>>().join(" "), chosen)
+    }
 }
 
 impl Row {
@@ -124,7 +170,7 @@ fn expand_word(word: &str, size: usize, dump: &[u8]) -> Vec<u8> {
 
 /// Letters without a short period, so that compression in `DUMP` has no unrealistic advantage.
 fn letters(count: usize) -> String {
-    (0..count as u64).map(|at| char::from(b'a' + (crate::load::scrambled(at) % 26) as u8)).collect()
+    (0..count as u64).map(|at| char::from(b'a' + (scrambled(at) % 26) as u8)).collect()
 }
 
 fn first_word(text: &str) -> &str {
@@ -149,7 +195,7 @@ mod tests {
 
     #[test]
     fn every_data_command_has_a_row_or_a_reason() {
-        let rows = all().unwrap();
+        let rows = all(0).unwrap();
         let has_row = |name: &str| rows.iter().any(|row| first_word(&row.name) == name);
         let data_commands = commands().filter(|spec| {
             matches!(spec.handler, Handler::Data(_))
@@ -161,14 +207,27 @@ mod tests {
 
     #[test]
     fn each_row_has_its_own_name_and_sends_the_command_that_it_is_named_after() {
-        let mut names = BTreeSet::new();
-        for row in all().unwrap() {
-            let name = row.name_at(0);
-            assert!(row.command_names().all(|command| lookup(command.as_bytes()).is_some()), "{name}");
-            let request = Row { set_up: "", ..row };
-            assert!(request.command_names().any(|command| command == first_word(&request.name)), "{name}");
-            assert!(names.insert(name.clone()), "{name}");
+        for seed in 0..3 {
+            let mut names = BTreeSet::new();
+            for row in all(seed).unwrap() {
+                let name = row.name_at(0);
+                assert!(row.command_names().all(|command| lookup(command.as_bytes()).is_some()), "{name}");
+                let request = Row { set_up: String::new(), ..row };
+                assert!(request.command_names().any(|command| command == first_word(&request.name)), "{name}");
+                assert!(names.insert(name.clone()), "{name}");
+            }
         }
+    }
+
+    #[test]
+    fn a_seed_draws_options_and_sizes_and_the_seed_0_takes_the_first() {
+        let draw = |seed| Draws { seed, count: 0 }.words("ZCOUNT a [m$h max |A,n1", "x");
+        let drawn: BTreeSet<_> = (0..20).map(draw).collect();
+        let expected = [("ZCOUNT a [xm$h max ", ""), ("ZCOUNT a [xm$h max A xn1", " (A n1)")];
+        assert_eq!(drawn, expected.map(|(words, options)| (words.to_owned(), options.to_owned())).into());
+        assert_eq!(draw(0).1, "");
+        let sizes = |seed| Vec::from_iter(all(seed).unwrap().iter().map(|row| row.sizes));
+        assert!(sizes(0)[0] == [16, 10_000, 100_000] && sizes(1) == sizes(1) && sizes(1) != sizes(2));
     }
 
     #[test]
