@@ -11,7 +11,7 @@ use mlua::chunk::ChunkMode;
 use mlua::{Function as LuaFunction, LuaString, Result, Table};
 use ringmaster_engine::{Function, LoadId, text_of};
 
-use super::{Host, Interpreter, Script, ScriptFlags, ScriptName, USER_FUNCTION, describe, header_words};
+use super::{Host, Interpreter, OUT_OF_MEMORY, Script, ScriptFlags, ScriptName, USER_FUNCTION, describe, header_words};
 
 /// A library's functions, by name.
 pub(super) type Library = BTreeMap<String, Rc<Script>>;
@@ -96,7 +96,7 @@ impl Interpreter {
 
     fn load(&self, code: &[u8], host: &mut dyn Host) -> std::result::Result<(Vec<Function>, Library), String> {
         self.run_library(code, host).or_else(|error| {
-            if !error.contains("not enough memory") {
+            if !error.contains(OUT_OF_MEMORY) {
                 return Err(error);
             }
             // A former version of the library may take the room that this one needs.
