@@ -65,9 +65,8 @@ impl MemberKeys {
     }
 
     fn with_verifier(secrets: &Secrets, callers: Arc<dyn ClientCertVerifier>) -> Result<Self, Error> {
-        let provider = crate::provider();
-        let server = Arc::new(server_config(secrets, &provider, callers)?);
-        Ok(Self { server, connector: MemberConnector::new(secrets, &provider)? })
+        let server = Arc::new(server_config(secrets, &crate::server_provider(), callers)?);
+        Ok(Self { server, connector: MemberConnector::new(secrets, &crate::provider())? })
     }
 
     /// # Errors
@@ -279,7 +278,7 @@ impl ServerCertVerifier for RingKeyVerifier {
 
 #[cfg(test)]
 mod tests {
-    use rustls::{ClientConnection, Connection, ServerConnection};
+    use rustls::{ClientConnection, Connection, NamedGroup, ServerConnection};
 
     use super::*;
 
@@ -293,6 +292,7 @@ mod tests {
             sides[1].process_new_packets()?;
             sides.reverse();
         }
+        assert_eq!(sides[0].negotiated_key_exchange_group().unwrap().name(), NamedGroup::X25519);
         Ok(())
     }
 

@@ -119,6 +119,7 @@ fn tls_and_plain_clients_share_a_port_and_each_get_addresses_that_they_can_use()
     let mut plain = node.connect();
     assert_eq!((over_tls.ask("SET k v"), plain.ask("GET k")), ("OK".into(), "v".into()));
     assert_eq!((node.shared.clients(), node.shared.clients_over_tls()), (2, Some(1)));
+    assert_eq!(over_tls.stream.conn.handshake_kind(), Some(rustls::HandshakeKind::Full), "no second ClientHello");
     // Slot 12182 belongs to the other shard, whose member is 3.
     assert_eq!(over_tls.ask("GET foo"), "-MOVED 12182 cache-3.members.test:7003");
     assert_eq!(plain.ask("GET foo"), "-MOVED 12182 127.0.0.1:7003");

@@ -72,7 +72,7 @@ impl Tls {
         me: MemberId,
         secrets: &Secrets,
     ) -> Result<Self, Error> {
-        let provider = ringmaster_tls::provider();
+        let provider = ringmaster_tls::server_provider();
         let current = Arc::new(CurrentCertificate(Mutex::new(None)));
         let resolver: Arc<dyn ResolvesServerCert> = Arc::clone(&current) as _;
         let for_clients = ServerConfig::builder_with_provider(provider)
