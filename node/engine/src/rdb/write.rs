@@ -84,5 +84,15 @@ pub(crate) fn string(bytes: &[u8], out: &mut Vec<u8>) {
 }
 
 pub(crate) fn item(item: Item<'_>, out: &mut Vec<u8>) {
-    string(&item.text(), out);
+    match item {
+        // The format's own encodings of integers are quicker to write than their digits.
+        Item::Int(int) if let Ok(int) = i16::try_from(int) => encoded_int(0xc1, int.to_le_bytes(), out),
+        Item::Int(int) if let Ok(int) = i32::try_from(int) => encoded_int(0xc2, int.to_le_bytes(), out),
+        _ => string(&item.text(), out),
+    }
+}
+
+fn encoded_int<const N: usize>(encoding: u8, bytes: [u8; N], out: &mut Vec<u8>) {
+    out.push(encoding);
+    out.extend_from_slice(&bytes);
 }
