@@ -17,7 +17,7 @@ use ringmaster_server::{ClientLimits, DebugCommand, ProtocolPort, ProxyPort, Sen
 use ringmaster_tls::{CertificateFiles, ClientCertificates, UserField};
 
 /// The default proxy port.
-const PROXY_PORT: u16 = 6378;
+pub(crate) const PROXY_PORT: u16 = 6378;
 /// The default port of the HTTP API.
 const HTTP_API_PORT: u16 = 8080;
 pub(crate) const LOOPBACK: &str = "127.0.0.1";

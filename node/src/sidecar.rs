@@ -12,6 +12,7 @@ use anyhow::{Context, anyhow, ensure};
 use axum::Router;
 use axum::routing::get;
 use clap::Parser;
+use ringmaster_ring::MEMCACHED_PORT;
 use ringmaster_runtime::log::LogFormat;
 use ringmaster_runtime::stats::{Sample, SampleValue, by_reason, gauge};
 use ringmaster_sidecar::{Counters, Loss, Target};
@@ -21,6 +22,7 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
+use crate::options::PROXY_PORT;
 use crate::run::{Signals, install_log, raise_file_limit};
 use crate::{http, metrics};
 
@@ -43,6 +45,9 @@ pub(crate) struct Sidecar {
     /// members ask for one. Changed files are reloaded. Without `ca.crt`, the system's authorities are trusted.
     #[arg(long, value_name = "FOLDER")]
     tls: Option<PathBuf>,
+    /// Show cluster clients one node that answers for all keys. Most of their requests then take a second hop.
+    #[arg(long)]
+    one_node: bool,
     /// The port for `/readyz` and `/metrics`, on all addresses. 0 disables it.
     #[arg(long, default_value_t = ringmaster_ring::SIDECAR_HTTP_PORT)]
     http_port: u16,
@@ -97,7 +102,10 @@ impl Sidecar {
         let tls = self.tls.map(follow_tls_files).transpose()?;
         let counters = Arc::<Counters>::default();
         for Route { local_port, target } in self.routes {
-            let listeners = listen_locally(local_port).with_context(|| format!("local port {local_port}"))?;
+            let has_cluster_clients =
+                ![PROXY_PORT, MEMCACHED_PORT].iter().any(|it| target.ends_with(&format!(":{it}")));
+            let listeners = listen_locally(local_port, has_cluster_clients && !self.one_node)
+                .with_context(|| format!("local port {local_port}"))?;
             tracing::info!(tls = tls.is_some(), "relaying localhost:{local_port} to {target}");
             let address = Box::new(move || Some(target.clone()));
             let target = Target { address, is_service: true, tls: tls.clone(), is_plain: false };
@@ -124,11 +132,14 @@ impl Sidecar {
 }
 
 /// Clients resolve `localhost` to either address. A pod may lack IPv6.
-fn listen_locally(port: u16) -> io::Result<Vec<TcpListener>> {
+fn listen_locally(port: u16, as_nodes: bool) -> io::Result<Vec<TcpListener>> {
     let mut listeners = vec![ringmaster_sidecar::listen((Ipv4Addr::LOCALHOST, port).into())?];
     match ringmaster_sidecar::listen((Ipv6Addr::LOCALHOST, port).into()) {
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => return Err(error),
         over_ipv6 => listeners.extend(over_ipv6),
+    }
+    if as_nodes {
+        listeners.extend(ringmaster_sidecar::listen_as_nodes(port)?);
     }
     Ok(listeners)
 }

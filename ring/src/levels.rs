@@ -120,6 +120,8 @@ pub enum Feature {
     Receipts,
     /// A primary answers `SESSIONSTATE` on a pinned connection.
     SessionReports,
+    /// A cluster client sees several nodes through its sidecar, and a ticket says if its session is from the proxy port.
+    SidecarNodes,
 }
 
 impl Feature {
@@ -149,6 +151,7 @@ impl Feature {
             | Self::RetiredHeartbeats
             | Self::Receipts
             | Self::SessionReports
+            | Self::SidecarNodes
             | Self::SyncRequests => FeatureLevel(16),
         }
     }

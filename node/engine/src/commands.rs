@@ -53,7 +53,7 @@ pub(crate) use error::CommandError;
 pub use glob::{matches as matches_glob, matches_any_case as matches_glob_any_case};
 pub use options::parse_database;
 pub use ringmaster_ring::DATABASES;
-pub use scan::slot_of_scan;
+pub use scan::{scan_cursor_of, slot_of_scan};
 pub use sort::sort_refusal_in_cluster;
 pub(crate) use sorted_set_ranges::count_between;
 

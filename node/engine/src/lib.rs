@@ -41,8 +41,8 @@ mod table;
 mod time;
 
 pub use commands::{
-    ClusterCursor, DATABASES, DataCommand, matches_glob, matches_glob_any_case, parse_database, slot_of_scan,
-    sort_refusal_in_cluster,
+    ClusterCursor, DATABASES, DataCommand, matches_glob, matches_glob_any_case, parse_database, scan_cursor_of,
+    slot_of_scan, sort_refusal_in_cluster,
 };
 pub use engine::{
     AwaitedKeys, BadPiece, BlockingOutcome, BucketLimits, CallOutcome, Cause, Ctx, Engine, EngineConfig, ExecOutcome,

@@ -33,6 +33,7 @@ pub(crate) mod ring_config;
 pub(crate) mod samples;
 pub(crate) mod scripts;
 pub(crate) mod sender;
+pub(crate) mod sidecar_nodes;
 mod slow_commands;
 pub(crate) mod stats;
 pub(crate) mod thread;

@@ -162,6 +162,7 @@ impl Connection<'_> {
                 outcome = poll_fn(|cx| self.poll(cx)) => return outcome,
                 silence_max = members.until_doubted(process) => silence_max,
             };
+            self.relay.dialer.forget_home(self.address);
             (self.is_doubted, self.link.was_heard) = (true, false);
             self.link.send(Kind::Ping, &[]);
             match timeout(silence_max, poll_fn(|cx| self.poll(cx))).await {
@@ -226,7 +227,7 @@ impl Connection<'_> {
             return;
         }
         let relay = self.relay;
-        let greeting = Greeting { purpose: Purpose::Move, address: self.address };
+        let greeting = Greeting::new(Purpose::Move, self.address);
         if std::mem::take(&mut self.session.should_stay) {
             self.next = Next::None;
         }
@@ -244,6 +245,7 @@ impl Connection<'_> {
             }));
         }
         if std::mem::take(&mut self.session.should_move) && !is_open {
+            relay.dialer.forget_home(self.address);
             let ticket_bytes = self.session.expected_ticket_bytes();
             self.next = Next::Dialing(Box::pin(async move {
                 let large_bytes = u32::try_from(ticket_bytes).ok().filter(|_| ticket_bytes > SMALL_BYTES);
@@ -357,7 +359,7 @@ impl Connection<'_> {
             return Err(Loss::Repeated);
         }
         self.next = Next::None;
-        let greeting = Greeting { purpose: Purpose::Serve, address: self.address };
+        let greeting = Greeting::new(Purpose::Serve, self.address);
         let is_idle = unanswered.is_empty() && !self.session.listens;
         let Self { relay, application, to_application, .. } = self;
         let (mut input, mut output) = application.split();

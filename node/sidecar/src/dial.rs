@@ -1,8 +1,9 @@
 //! Opens connections to the target. A Service may lead to a lost or departing member, so attempts race each other.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -15,8 +16,9 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_rustls::TlsConnector;
 
-use crate::frames::{self, Greeting, InvalidFrame, Kind, Suggestion};
+use crate::frames::{self, Greeting, InvalidFrame, Kind, Purpose, Suggestion};
 use crate::link::{Link, Stream};
+use crate::nodes::Node;
 use crate::{DIAL_TIMEOUT, Target};
 
 /// The pause between two attempts. After the quick ones, it grows.
@@ -28,6 +30,8 @@ const EXTRA_ATTEMPTS_MAX: usize = 256;
 /// How many connections dial a suggested member at a time, and how long each attempt may take.
 const SUGGESTED_ATTEMPTS_MAX: usize = 8;
 const SUGGESTED_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a new connection tries its node's home before it dials the target.
+const HOME_TIMEOUT: Duration = Duration::from_millis(250);
 /// A name is looked up again after this time, or after the shorter one if attempts fail.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(30);
 const LOOKUP_INTERVAL_MIN: Duration = Duration::from_secs(1);
@@ -46,6 +50,11 @@ pub(crate) struct Dialer {
     failure: Mutex<Failure>,
     extra_attempts: Semaphore,
     suggested_attempts: Semaphore,
+    /// How many nodes cluster clients are shown, if the relay listens as nodes. The first member chooses, and the number
+    /// then stays, because many clients report an error when a node disappears.
+    nodes: Option<OnceLock<u8>>,
+    /// For the address of a node, its *home*: the last suggested member that has accepted one of its links.
+    homes: Mutex<BTreeMap<SocketAddr, Suggestion>>,
 }
 
 /// The last lookup of the target's name. Connections never wait for a later one, since the DNS server may have been
@@ -63,37 +72,57 @@ struct Failure {
 }
 
 impl Dialer {
-    pub(crate) fn new(target: Target) -> Self {
+    pub(crate) fn new(target: Target, listens_as_nodes: bool) -> Self {
         Self {
             target,
             names: Arc::default(),
             failure: Mutex::default(),
             extra_attempts: Semaphore::new(EXTRA_ATTEMPTS_MAX),
             suggested_attempts: Semaphore::new(SUGGESTED_ATTEMPTS_MAX),
+            nodes: listens_as_nodes.then(OnceLock::new),
+            homes: Mutex::default(),
         }
     }
 
-    /// Dials until a member answers the greeting.
+    /// Dials until a member answers the greeting. A node's connection tries the node's home first.
     pub(crate) async fn link(&self, greeting: Greeting) -> Result<Link, Refused> {
-        self.race(|attempt| async move { greet(self.connect(attempt, true).await?, greeting).await }).await
+        let home = lock(&self.homes).get(&greeting.address).cloned();
+        if let Some(home) = home.filter(|_| greeting.purpose == Purpose::Serve) {
+            match timeout(HOME_TIMEOUT, Box::pin(self.link_to(&home, greeting))).await {
+                Ok(Some(link)) => return Ok(link),
+                Ok(None) | Err(_) => self.forget_home(greeting.address),
+            }
+        }
+        self.race(|attempt| async move { self.greet(self.connect(attempt, true).await?, greeting).await }).await
     }
 
     /// Dials until a member accepts the greeting.
     pub(crate) async fn accepted_link(&self, greeting: Greeting) -> Link {
         let refused = |Refused| io::Error::other("the member has refused the greeting");
-        self.race(|attempt| async move { greet(self.connect(attempt, true).await?, greeting).await?.map_err(refused) })
-            .await
+        self.race(
+            |attempt| async move { self.greet(self.connect(attempt, true).await?, greeting).await?.map_err(refused) },
+        )
+        .await
     }
 
     /// Dials a member at its own address, once. That may fail, since only the target has to be reachable.
     pub(crate) async fn suggested_link(&self, member: &Suggestion, greeting: Greeting) -> Option<Link> {
-        let name = (self.target.address)().filter(|_| self.target.is_service)?;
         let _permit = self.suggested_attempts.acquire().await;
-        let attempt = async {
-            let socket = TcpStream::connect((member.host.as_str(), member.port)).await?;
-            greet(self.prepare(socket, &name, true).await?, greeting).await
-        };
-        let link = timeout(SUGGESTED_TIMEOUT, attempt).await.ok()?.ok()?.ok()?;
+        let link = timeout(SUGGESTED_TIMEOUT, self.link_to(member, greeting)).await.ok()??;
+        if Node::at(greeting.address.ip()).is_some() {
+            lock(&self.homes).insert(greeting.address, member.clone());
+        }
+        Some(link)
+    }
+
+    pub(crate) fn forget_home(&self, address: SocketAddr) {
+        lock(&self.homes).remove(&address);
+    }
+
+    async fn link_to(&self, member: &Suggestion, greeting: Greeting) -> Option<Link> {
+        let name = (self.target.address)().filter(|_| self.target.is_service)?;
+        let socket = TcpStream::connect((member.host.as_str(), member.port)).await.ok()?;
+        let link = self.greet(self.prepare(socket, &name, true).await.ok()?, greeting).await.ok()?.ok()?;
         (link.process == member.process).then_some(link)
     }
 
@@ -158,6 +187,27 @@ impl Dialer {
         self.prepare(TcpStream::connect(self.resolve(&name, attempt).await?).await?, &name, may_add_tls).await
     }
 
+    async fn greet(&self, mut stream: Stream, greeting: Greeting) -> io::Result<Result<Link, Refused>> {
+        let nodes = self.nodes.as_ref().map(|nodes| nodes.get().copied().unwrap_or(0));
+        stream.write_all(Greeting { nodes, ..greeting }.to_string().as_bytes()).await?;
+        stream.flush().await?;
+        let mut header = [0; 4];
+        let count = stream.read(&mut header).await?;
+        if count > 0 && header[0] != Kind::Welcome as u8 {
+            return Ok(Err(Refused));
+        }
+        stream.read_exact(header.get_mut(count..).unwrap_or_default()).await?;
+        let [_, 0, 0, len] = header else { return Err(InvalidFrame.into()) };
+        let mut welcome = vec![0; len.into()];
+        stream.read_exact(&mut welcome).await?;
+        let process = frames::number(&welcome)?;
+        let chosen = welcome.get(size_of_val(&process)).copied().unwrap_or(1);
+        if nodes == Some(0) && self.nodes.as_ref().is_some_and(|nodes| *nodes.get_or_init(|| chosen) != chosen) {
+            return Err(io::Error::other("another member has chosen the number of nodes first"));
+        }
+        Ok(Ok(Link::new(stream, process)))
+    }
+
     /// Sets a new socket up. With TLS, the certificate must be valid for the host of `name`.
     async fn prepare(&self, socket: TcpStream, name: &str, may_add_tls: bool) -> io::Result<Stream> {
         socket.set_nodelay(true)?;
@@ -195,21 +245,6 @@ impl Dialer {
     }
 }
 
-async fn greet(mut stream: Stream, greeting: Greeting) -> io::Result<Result<Link, Refused>> {
-    stream.write_all(greeting.to_string().as_bytes()).await?;
-    stream.flush().await?;
-    let mut welcome = [0; 12];
-    let mut process = None;
-    let count = stream.read(&mut welcome).await?;
-    if count > 0 && welcome[0] != Kind::Welcome as u8 {
-        return Ok(Err(Refused));
-    }
-    stream.read_exact(welcome.get_mut(count..).unwrap_or_default()).await?;
-    let mut decoder = frames::Decoder::default();
-    decoder.feed(&welcome, |_, payload| frames::number(payload).map(|number| process = Some(number)))?;
-    Ok(Ok(Link::new(stream, process.ok_or(InvalidFrame)?)))
-}
-
 async fn look_up(name: String, names: Arc<Mutex<Lookup>>) -> io::Result<()> {
     let addresses = lookup_host(name).await?.collect();
     lock(&names).addresses = addresses;
@@ -237,7 +272,7 @@ mod tests {
                 Ok(())
             }
         };
-        Dialer::new(target).race(attempt).await;
+        Dialer::new(target, false).race(attempt).await;
         count.get()
     }
 
@@ -251,7 +286,8 @@ mod tests {
 
     /// The most attempts that are under way at a time while this many connections dial a silent member.
     async fn attempts_max(connections: usize) -> usize {
-        let dialer = Dialer::new(Target { address: Box::new(|| None), is_service: true, tls: None, is_plain: false });
+        let dialer =
+            Dialer::new(Target { address: Box::new(|| None), is_service: true, tls: None, is_plain: false }, false);
         let sockets = Arc::new(());
         let most = Cell::new(0);
         let attempt = |_| {

@@ -24,6 +24,9 @@ pub struct Greeting {
     pub purpose: Purpose,
     /// The address at which the application reaches the sidecar.
     pub address: SocketAddr,
+    /// How many [nodes](crate::nodes) a cluster client is shown, or 0 if the member is to choose. `None` if the sidecar
+    /// does not listen at their addresses.
+    pub nodes: Option<u8>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,27 +50,35 @@ impl Purpose {
 }
 
 impl Greeting {
+    #[must_use]
+    pub fn new(purpose: Purpose, address: SocketAddr) -> Self {
+        Self { purpose, address, nodes: None }
+    }
+
     /// Parses the words of a line. `None` if it is not a greeting of this version.
     #[must_use]
     pub fn parse(words: &[&[u8]]) -> Option<Self> {
-        let [first, version, purpose, address, ..] = words else { return None };
+        let [first, version, purpose, address, rest @ ..] = words else { return None };
         let mut purposes = [Purpose::Serve, Purpose::Move, Purpose::Watch].into_iter();
         (*first == GREETING.as_bytes() && *version == VERSION.as_bytes()).then_some(())?;
         let purpose = purposes.find(|known| known.word().as_bytes() == *purpose)?;
-        Some(Self { purpose, address: std::str::from_utf8(address).ok()?.parse().ok()? })
+        let nodes = rest.first().and_then(|nodes| std::str::from_utf8(nodes).ok()?.parse().ok());
+        Some(Self { purpose, address: std::str::from_utf8(address).ok()?.parse().ok()?, nodes })
     }
 }
 
 impl fmt::Display for Greeting {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{GREETING} {VERSION} {} {}\r\n", self.purpose.word(), self.address)
+        let nodes = self.nodes.map(|nodes| format!(" {nodes}")).unwrap_or_default();
+        write!(f, "{GREETING} {VERSION} {} {}{nodes}\r\n", self.purpose.word(), self.address)
     }
 }
 
 /// The kinds of frame. A frame has no payload unless one is named.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// From the member, first: eight bytes that identify its process.
+    /// From the member, first: eight bytes that identify its process. If it was to choose the number of nodes, one
+    /// more byte has that number.
     Welcome = 1,
     /// From the sidecar, before any frame but `Identity`: a [`Begin`].
     Begin = 2,
@@ -398,9 +409,12 @@ mod tests {
 
     #[test]
     fn the_bytes_of_version_1_stay_the_same() {
-        let greeting = Greeting { purpose: Purpose::Move, address: "[::1]:6379".parse().unwrap() };
+        let greeting = Greeting::new(Purpose::Move, "[::1]:6379".parse().unwrap());
         assert_eq!(greeting.to_string(), "RINGMASTER-SIDECAR 1 move [::1]:6379\r\n");
         assert_eq!(Greeting::parse(&[b"RINGMASTER-SIDECAR", b"1", b"move", b"[::1]:6379"]), Some(greeting));
+        let greeting = Greeting { nodes: Some(12), ..greeting };
+        assert_eq!(greeting.to_string(), "RINGMASTER-SIDECAR 1 move [::1]:6379 12\r\n");
+        assert_eq!(Greeting::parse(&[b"RINGMASTER-SIDECAR", b"1", b"move", b"[::1]:6379", b"12"]), Some(greeting));
         let begin = Begin { doubtful_bytes: 258, has_former: true, ticket: b"t" };
         let mut wire = Vec::new();
         Kind::Begin.encode(&begin.payload(), &mut wire);

@@ -10,6 +10,7 @@ pub mod frames;
 mod link;
 mod members;
 mod memory;
+pub mod nodes;
 mod output;
 mod position;
 mod session;
@@ -26,6 +27,7 @@ use dial::Dialer;
 use frames::{Greeting, Purpose};
 use futures::future::join_all;
 use members::Members;
+use nodes::Node;
 use ringmaster_tls::keys::begins_with_tls;
 use rustls::ClientConfig;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
@@ -103,10 +105,19 @@ pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     socket.listen(BACKLOG)
 }
 
+/// Listens at the addresses of all [`nodes`]. With these listeners, a relay lets cluster clients reach each shard.
+///
+/// # Errors
+/// An address is in use, or not available.
+pub fn listen_as_nodes(port: u16) -> io::Result<Vec<TcpListener>> {
+    nodes::COUNTS.into_iter().flat_map(Node::all).map(|node| listen((node.ip(), port).into())).collect()
+}
+
 /// Relays the connections of `listeners` until the future is dropped. Open connections outlive it.
 pub async fn serve(listeners: Vec<TcpListener>, target: Target, counters: Arc<Counters>) {
     let is_plain = target.is_plain;
-    let dialer = Dialer::new(target);
+    let mut addresses = listeners.iter().filter_map(|listener| listener.local_addr().ok());
+    let dialer = Dialer::new(target, addresses.any(|address| Node::at(address.ip()).is_some()));
     let members = Members::default();
     let moves = Semaphore::new(MOVES_MAX);
     let idle_dials = Semaphore::new(IDLE_DIALS_MAX);
@@ -165,7 +176,7 @@ impl Relay {
         let has_own_tls = !self.is_plain && begins_with_tls(&application).await;
         if !self.is_plain && !has_own_tls {
             let address = application.local_addr()?;
-            if let Ok(link) = self.in_time(self.dialer.link(Greeting { purpose: Purpose::Serve, address })).await? {
+            if let Ok(link) = self.in_time(self.dialer.link(Greeting::new(Purpose::Serve, address))).await? {
                 return Box::pin(connection::run(self, application, link)).await;
             }
             self.refusal.call_once(|| {

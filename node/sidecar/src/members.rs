@@ -61,7 +61,7 @@ impl Members {
             let Some(&address) = self.address.get() else { continue };
             // After a rollback, members refuse every link. A refusal is retried only while connections use frames.
             loop {
-                match dialer.link(Greeting { purpose: Purpose::Watch, address }).await {
+                match dialer.link(Greeting::new(Purpose::Watch, address)).await {
                     Ok(link) => self.follow(link).await,
                     Err(Refused) if self.processes.receiver_count() > 0 => sleep(REFUSAL_PAUSE).await,
                     Err(Refused) => break,

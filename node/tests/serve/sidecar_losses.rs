@@ -60,7 +60,7 @@ fn a_subscriber_with_a_large_ticket_continues_right_after_it_has_added_channels(
 /// Opens a link by hand, and sends `begin` and one more frame.
 fn open_link(member: &Member, begin: Begin<'_>, kind: Kind, payload: &[u8]) -> Client {
     let mut client = Client::connect(member.port());
-    let greeting = Greeting { purpose: Purpose::Serve, address: "127.0.0.1:6379".parse().unwrap() };
+    let greeting = Greeting::new(Purpose::Serve, "127.0.0.1:6379".parse().unwrap());
     client.send_bytes(greeting.to_string().as_bytes()).stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     // `Welcome` and `Receipts`.
     client.stream.read_exact(&mut [0; 24]).unwrap();

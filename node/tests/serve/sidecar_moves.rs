@@ -310,7 +310,7 @@ fn a_retired_member_is_needed_until_its_idle_connections_have_moved() {
 }
 
 #[test]
-fn a_cluster_client_sees_one_node_at_the_sidecar() {
+fn a_cluster_client_sees_one_node_at_a_sidecar_with_one_address() {
     let site = Site::new(SHAPE, Member::port);
     let mut client = site.connect();
     let port = site.sidecar.port;

@@ -44,6 +44,19 @@ fn a_connection_that_writes_follows_the_primary_with_its_state() {
 }
 
 #[test]
+fn a_connection_from_the_proxy_port_follows_the_primary_and_still_sees_one_server() {
+    let site = Site::new(Shape { cluster_mode: true, ..ONE_SERVER }, Member::proxy_port);
+    let mut client = site.connect();
+    let mut count = 0;
+    for _ in 0..2 {
+        write_until_moved(&site, &mut client, &mut count);
+        assert_eq!(client.ask("CLUSTER SLOTS"), "-ERR This instance has cluster support disabled");
+        assert!(client.ask("INFO cluster").contains("cluster_enabled:0"));
+        site.cluster.hand_over(ShardId(0));
+    }
+}
+
+#[test]
 fn a_connection_stays_if_it_hardly_writes_or_would_lose_something() {
     let site = Site::new(Shape { cluster_mode: true, ..ONE_SERVER }, Member::port);
     let mut admin = site.direct();

@@ -18,18 +18,32 @@ pub struct Sidecar {
 }
 
 impl Sidecar {
-    /// `service` stands for the Service: for each dial, it chooses a port at 127.0.0.1.
+    /// `service` stands for the Service: for each dial, it chooses a port at 127.0.0.1. Cluster clients see one node.
     pub fn start(service: impl Fn() -> Option<u16> + Send + Sync + 'static, tls: Option<Arc<ClientConfig>>) -> Self {
+        Self::new(service, tls, false)
+    }
+
+    /// Listening as nodes takes 149 more file descriptors.
+    pub fn new(
+        service: impl Fn() -> Option<u16> + Send + Sync + 'static,
+        tls: Option<Arc<ClientConfig>>,
+        listens_as_nodes: bool,
+    ) -> Self {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         let listener = runtime.block_on(async { ringmaster_sidecar::listen((Ipv4Addr::LOCALHOST, 0).into()) });
         let listener = listener.expect("a free port");
         let port = listener.local_addr().expect("an address").port();
+        let mut listeners = vec![listener];
+        if listens_as_nodes {
+            listeners
+                .extend(runtime.block_on(async { ringmaster_sidecar::listen_as_nodes(port) }).expect("free ports"));
+        }
         let address = Box::new(move || service().map(|port| format!("127.0.0.1:{port}")));
         let tls = tls.map(|config| watch::channel(config).1);
         let target = Target { address, is_service: true, tls, is_plain: false };
         let counters = Arc::<Counters>::default();
         let (_stop, stopped) = oneshot::channel();
-        runtime.spawn(ringmaster_sidecar::serve(vec![listener], target, Arc::clone(&counters)));
+        runtime.spawn(ringmaster_sidecar::serve(listeners, target, Arc::clone(&counters)));
         std::thread::spawn(move || runtime.block_on(stopped));
         Self { port, counters, _stop }
     }

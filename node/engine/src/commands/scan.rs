@@ -28,6 +28,12 @@ pub fn slot_of_scan(cursor: &[u8]) -> Option<Slot> {
     u16::try_from(parse_cursor(cursor).ok()? >> PREFIX_BITS).ok().and_then(Slot::new)
 }
 
+/// The SCAN cursor at which a slot begins.
+#[must_use]
+pub fn scan_cursor_of(slot: Slot) -> u64 {
+    u64::from(slot.number()) << PREFIX_BITS
+}
+
 impl Engine {
     /// Executes `SCAN cursor [MATCH …] [COUNT …] [TYPE …]`. This member holds the slots from the cursor's slot up to
     /// `last`. After that slot, the scan continues on another member.

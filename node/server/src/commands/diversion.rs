@@ -44,8 +44,8 @@ pub(crate) enum Diversion {
     Stalled,
     /// The client gets this error.
     Refuse(&'static str),
-    /// The request would have no effect, so it just gets OK.
-    NoOp,
+    /// The request would have no effect, so it just gets this reply.
+    NoOp(Vec<u8>),
 }
 
 impl From<&'static str> for Diversion {
@@ -159,7 +159,7 @@ impl Diversion {
                 return RequestOutcome::Close;
             }
             Self::Refuse(error) => reply.error(error),
-            Self::NoOp => reply.ok(),
+            Self::NoOp(bytes) => reply.raw(&bytes),
         }
         RequestOutcome::Replied
     }

@@ -6,6 +6,7 @@
 
 mod members;
 mod one_server;
+mod sidecar_node;
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -22,7 +23,7 @@ use super::diversion::{Diversion, NO_RING};
 use super::logging::needs_sender;
 use super::own_copy::{self, InPlace};
 use super::session::{Call, RequestOutcome, Session};
-use crate::proxy::merge::Join;
+use crate::proxy::merge::{Join, OK};
 use crate::proxy::pool::{ClientSettings, Pool};
 use crate::proxy::proxied::{Caller, Constraints, Part, ProxiedRequest, Target};
 use crate::proxy::split;
@@ -45,8 +46,8 @@ pub(super) enum Transport {
     Pooled(Vec<Part>, Join),
     /// A dedicated connection, because the request may block or leaves state on the connection.
     Pinned(Slot),
-    /// The request would have no effect, so it just gets OK.
-    NoOp,
+    /// The request would have no effect, so it just gets this reply.
+    NoOp(Vec<u8>),
     Refused(&'static str),
 }
 
@@ -121,6 +122,12 @@ pub(super) fn plan(call: Call<'_>, protocol: Protocol) -> Result<Option<PooledPl
     let topology = thread.rings.newest();
     let request = TxnCommand { spec, args };
     let transport = match topology.as_deref() {
+        Some(topology)
+            if spec.keys == Keys::None
+                && let Some(transport) = sidecar_node::transport(session, request, &topology.ring) =>
+        {
+            Some(transport)
+        }
         topology if session.peer.at_proxy_port => {
             let mode = ClientMode::Proxy { is_sharded: topology.is_none_or(Topology::is_sharded) };
             let route = route(mode, session.db, spec, args);
@@ -160,7 +167,7 @@ pub(super) fn plan(call: Call<'_>, protocol: Protocol) -> Result<Option<PooledPl
     session.proxy.written.has_waited |= spec.name == "wait";
     match transport {
         Transport::Refused(error) => Err(Diversion::Refuse(error)),
-        Transport::NoOp => Err(Diversion::NoOp),
+        Transport::NoOp(reply) => Err(Diversion::NoOp(reply)),
         Transport::Pinned(_) if !session.peer.at_proxy_port => Err(Diversion::Forward(None)),
         Transport::Pinned(_) if session.forwarding.take_refusal() => Err(Diversion::Refuse(REFUSED_BY_PRIMARY)),
         Transport::Pinned(slot) => {
@@ -173,7 +180,7 @@ pub(super) fn plan(call: Call<'_>, protocol: Protocol) -> Result<Option<PooledPl
         Transport::Pooled(..) if session.proxy.subscribe_barrier.as_ref().is_some_and(|it| !it.is_open()) => {
             Err(Diversion::Park)
         }
-        Transport::Pooled(parts, _) if session.one_node.is_some() && spec.name == "info" => {
+        Transport::Pooled(parts, _) if session.sidecar_nodes.is_some() && spec.name == "info" => {
             Ok(Some(PooledPlan { topology, parts, join: Join::ClusterInfo }))
         }
         Transport::Pooled(parts, join) => Ok(Some(PooledPlan { topology, parts, join })),
@@ -355,7 +362,7 @@ fn stateful_transport(
         }
         _ if session.is_queueing() => return None,
         // The state of an earlier WATCH was lost, so EXEC will fail anyway.
-        _ if session.has_lost_watch() => Transport::NoOp,
+        _ if session.has_lost_watch() => Transport::NoOp(OK.to_vec()),
         _ => match (slot_of(db, spec, args, true), session.forwarding.watched()) {
             (Ok(Some(slot)), watched) if watched.is_none_or(|watched| watched == slot) => Transport::Pinned(slot),
             _ => Transport::Refused(WATCH_CROSS_SLOT),

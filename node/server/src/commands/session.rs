@@ -220,7 +220,7 @@ impl<'a> Call<'a> {
 
     /// Whether the client sees Redis Cluster: the real shards, or one node at its sidecar.
     fn sees_cluster(&self) -> bool {
-        self.is_cluster_client() || self.session.one_node.is_some()
+        self.is_cluster_client() || self.session.sidecar_nodes.is_some()
     }
 
     fn closes_at_ping(&self) -> bool {

@@ -1,7 +1,6 @@
 //! Accepts a sidecar's link after its greeting, and runs the session or the watch that it is for (ADR 0050).
 
 use std::future::poll_fn;
-use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -25,6 +24,7 @@ use crate::state::refusals::Refusal;
 use crate::state::registry::{Client, Registration};
 use crate::state::retirement::takes_clients;
 use crate::state::ring_config;
+use crate::state::sidecar_nodes::{SidecarNodes, best_count};
 use crate::state::thread::Thread;
 use crate::state::topology::ring_changes;
 
@@ -44,8 +44,7 @@ pub(super) struct Start {
     pub(super) stream: ClientStream,
     pub(super) registration: Registration,
     pub(super) sidecar: Rc<Sidecar>,
-    /// The address at which the application reaches the sidecar.
-    pub(super) address: SocketAddr,
+    pub(super) nodes: SidecarNodes,
     pub(super) ticket: Option<Box<Ticket>>,
     /// The first input. A lost member may have executed its first `doubtful_bytes`.
     pub(super) input: Vec<u8>,
@@ -57,25 +56,27 @@ pub(super) fn serve(
     thread: Rc<Thread>,
     stream: ClientStream,
     registration: Registration,
-    greeting @ Greeting { purpose, .. }: Greeting,
+    Greeting { purpose, address, nodes }: Greeting,
     port: Port,
 ) -> Pin<Box<dyn Future<Output = ()>>> {
     Box::pin(async move {
         let is_wanted = |ring: &Ring| purpose == Purpose::Serve || takes_clients(ring, thread.shared.holder.member);
-        if !thread.rings.newest().is_some_and(|topology| is_wanted(&topology.ring)) {
-            return;
-        }
+        let Some(topology) = thread.rings.newest().filter(|topology| is_wanted(&topology.ring)) else { return };
+        let chosen = (nodes == Some(0)).then(|| best_count(&topology));
+        drop(topology);
+        let nodes = SidecarNodes { address, count: chosen.or(nodes).unwrap_or(1) };
         registration.client.has_sidecar.store(true, Ordering::Relaxed);
         let link = Rc::new(Link::new(stream));
-        link.send(Kind::Welcome, &thread.shared.holder.boot.0.to_be_bytes());
+        link.send(Kind::Welcome, &[&thread.shared.holder.boot.0.to_be_bytes(), chosen.as_slice()].concat());
         if purpose == Purpose::Watch {
             return Box::pin(watch(&thread, &link, &registration.client)).await;
         }
         promise_receipts_if_kept(&thread, &link);
-        let is_ended = run_session(&thread, &link, registration, greeting, port).await.unwrap_or_else(|refusal| {
-            thread.shared.refusals.record(refusal);
-            true
-        });
+        let is_ended =
+            run_session(&thread, &link, registration, (purpose, nodes), port).await.unwrap_or_else(|refusal| {
+                thread.shared.refusals.record(refusal);
+                true
+            });
         if is_ended {
             link.send(Kind::End, &[]);
         }
@@ -90,7 +91,7 @@ async fn run_session(
     thread: &Rc<Thread>,
     link: &Rc<Link>,
     registration: Registration,
-    Greeting { purpose, address }: Greeting,
+    (purpose, nodes): (Purpose, SidecarNodes),
     port: Port,
 ) -> Result<bool, Refusal> {
     let client = Arc::clone(&registration.client);
@@ -126,7 +127,7 @@ async fn run_session(
     let sidecar = Rc::new(Sidecar::new(parts, port_name, naming, ticket.as_deref(), has_former));
     let thread = Rc::clone(thread);
     let for_session = Rc::clone(&sidecar);
-    let start = Start { thread, stream, registration, sidecar: for_session, address, ticket, input, doubtful_bytes };
+    let start = Start { thread, stream, registration, sidecar: for_session, nodes, ticket, input, doubtful_bytes };
     let mut session: Pin<Box<dyn Future<Output = _>>> = match port {
         Port::Resp => Box::pin(Connection::serve_sidecar(start)),
         Port::Memcached(bucket) => Box::pin(memcached::serve_sidecar(start, bucket)),

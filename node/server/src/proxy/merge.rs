@@ -3,12 +3,14 @@
 use std::borrow::Cow;
 use std::cmp::Reverse;
 
-use ringmaster_engine::{Merge, parse_int};
+use ringmaster_engine::{Merge, parse_int, slot_of_scan};
 use ringmaster_ring::frames::ReplyFramer;
+use ringmaster_ring::{Slot, SlotRange};
 use ringmaster_runtime::env::boot_now;
 
 use super::info::{in_cluster_mode, merge_info, of_every_member};
 
+pub(crate) const OK: &[u8] = b"+OK\r\n";
 /// How many log entries a request without a count returns.
 const LOG_ENTRIES: i64 = 10;
 
@@ -19,8 +21,15 @@ pub(crate) enum Join {
     /// For each reply, the positions of its elements.
     ByKey(Vec<Vec<usize>>),
     Newest(usize),
-    /// Like [`Merge::Info`], for a client that sees a cluster of one node.
+    /// Like [`Merge::Info`], for a cluster client with a sidecar.
     ClusterInfo,
+    /// The keys of all replies that are in these slots.
+    KeysIn(SlotRange),
+    /// The same for one reply to SCAN. If its cursors follow the slots, the scan ends after these.
+    Page {
+        slots: SlotRange,
+        is_by_slot: bool,
+    },
     /// Each reply is an EXEC's. For each queued command: the (reply, element) indices of its results, and how to merge
     /// them.
     Transaction(Vec<(Vec<(usize, usize)>, Join)>),
@@ -36,6 +45,11 @@ impl Join {
         }
         let count = args.get(2).and_then(|count| parse_int(count)).unwrap_or(LOG_ENTRIES);
         Self::Newest(usize::try_from(count).unwrap_or(usize::MAX))
+    }
+
+    /// Whether even the reply of a single member is changed.
+    pub(super) fn rewrites_replies(&self) -> bool {
+        matches!(self, Self::ClusterInfo | Self::KeysIn(_) | Self::Page { .. })
     }
 
     /// What counts of the reply of an optional member. An empty result is skipped.
@@ -92,6 +106,11 @@ impl Join {
                 let chosen = usize::try_from(boot_now().0 / 1_000).unwrap_or(0).checked_rem(found.len());
                 chosen.and_then(|chosen| found.get(chosen)).unwrap_or(&first).to_vec()
             }
+            (Self::KeysIn(slots), _) => keys_in(&[*slots], replies),
+            (Self::Page { slots, is_by_slot }, _) if let [cursor, keys] = elements(first)[..] => {
+                let is_over = *is_by_slot && slot_of_scan(text(cursor)).is_some_and(|slot| slot > slots.last);
+                array(&[if is_over { b"$1\r\n0\r\n" } else { cursor }, &keys_in(&[*slots], &[keys])])
+            }
             (Self::ByKey(positions), _) => {
                 let mut values: Vec<_> = positions.iter().flatten().zip(all().flat_map(elements)).collect();
                 values.sort_unstable_by_key(|(position, _)| **position);
@@ -124,6 +143,12 @@ pub(super) fn array(elements: &[impl AsRef<[u8]>]) -> Vec<u8> {
     let mut array = format!("*{}\r\n", elements.len()).into_bytes();
     elements.iter().for_each(|element| array.extend_from_slice(element.as_ref()));
     array
+}
+
+/// One array of those keys in `arrays` that are in `slots`.
+pub(super) fn keys_in(slots: &[SlotRange], arrays: &[&[u8]]) -> Vec<u8> {
+    let keys = arrays.iter().copied().flat_map(elements);
+    array(&keys.filter(|key| slots.iter().any(|range| range.contains(Slot::of_key(text(key))))).collect::<Vec<_>>())
 }
 
 /// The content of a bulk or verbatim string.

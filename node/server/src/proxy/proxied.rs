@@ -397,7 +397,7 @@ impl ProxiedRequest {
             PartReply::Unsent | PartReply::InFlight => Vec::new(),
         };
         if let [only] = self.parts.as_slice()
-            && !matches!(self.join, Join::ClusterInfo)
+            && !self.join.rewrites_replies()
         {
             return take(only);
         }

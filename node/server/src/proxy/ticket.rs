@@ -34,6 +34,8 @@ pub(crate) struct Snapshot {
     pub(crate) is_aborted: bool,
     /// It is current only in the ticket of a move.
     pub(crate) written: Written,
+    /// The client sees one server, also if it has followed a suggestion to a member's client port.
+    pub(crate) is_from_proxy_port: bool,
     /// A memcached client's refill tokens, with their keys.
     pub(crate) refills: Vec<(Vec<u8>, Vec<u8>)>,
 }

@@ -105,6 +105,14 @@ impl Notifications {
     }
 }
 
+/// The key that a keyspace notification is about. `None` for other messages.
+pub(crate) fn notified_key([channel, payload]: [&[u8]; 2]) -> Option<&[u8]> {
+    if channel.starts_with(b"__keyevent@") {
+        return Some(payload);
+    }
+    channel.strip_prefix(b"__keyspace@")?.splitn(2, |byte| *byte == b':').nth(1)
+}
+
 fn bit(letter: u8) -> u32 {
     LETTERS.iter().position(|other| *other == letter).map_or(0, |index| 1 << index)
 }

@@ -20,12 +20,13 @@ use mirror::{Mirror, Update};
 use parking_lot::{Mutex, RwLock};
 pub(crate) use push::{push_head, subscription_of};
 use ringmaster_engine::matches_glob;
-use ringmaster_ring::Buckets;
+use ringmaster_ring::{Buckets, Slot, SlotRange};
 use ringmaster_runtime::bus::{Message, Scope};
 pub(crate) use ringmaster_runtime::feed::Kind;
 use ringmaster_runtime::feed::{Announcer, Followers, Namespace, Topic};
 pub(crate) use subscriptions::{Subscriptions, is_keyspace_channel};
 
+use super::notifications::notified_key;
 use super::registry::Client;
 
 /// A subscription.
@@ -61,12 +62,28 @@ pub(crate) struct View {
     pub(crate) namespace: Namespace,
     /// Count the subscribers on all members, not only on this one.
     pub(crate) is_global: bool,
+    /// At a sidecar's node, PUBSUB covers only the names in its slots, because clients add up the replies of all nodes.
+    node_slots: Option<SlotRange>,
 }
 
 impl View {
+    /// The subscribers on this member.
+    pub(crate) const fn local(namespace: Namespace) -> Self {
+        Self { namespace, is_global: false, node_slots: None }
+    }
+
     pub(crate) fn of(client: &Client) -> Self {
         let is_global = client.at_proxy_port.load(Ordering::Relaxed) || client.mail.is_proxied.load(Ordering::Relaxed);
-        Self { namespace: client.mail.namespace(), is_global }
+        Self { namespace: client.mail.namespace(), is_global, node_slots: None }
+    }
+
+    /// The view of the client's own PUBSUB. A script runs at only one node, so its view is not narrowed.
+    pub(crate) fn at_node(client: &Client) -> Self {
+        Self { node_slots: client.node_slots.get().copied(), ..Self::of(client) }
+    }
+
+    fn covers(self, name: &[u8]) -> bool {
+        self.node_slots.is_none_or(|slots| slots.contains(Slot::of_key(name)))
     }
 }
 
@@ -190,7 +207,7 @@ impl PubSub {
         for namespace in namespaces {
             let mut add = |name: &[u8]| {
                 let is_visible = self.audience(namespace, name).any(|other| other == view.namespace);
-                if is_visible && pattern.is_none_or(|pattern| matches_glob(pattern, name)) {
+                if is_visible && view.covers(name) && pattern.is_none_or(|pattern| matches_glob(pattern, name)) {
                     found.insert(Box::from(name));
                 }
             };
@@ -213,7 +230,7 @@ impl PubSub {
         if view.is_global {
             self.followers.visit(view.namespace, Kind::Pattern, |counts| has_other_source |= !counts.is_empty());
         }
-        if has_other_source {
+        if has_other_source || view.node_slots.is_some() {
             return self.names(view, Kind::Pattern, None).len();
         }
         self.names.read().get(&(view.namespace, Kind::Pattern)).map_or(0, |names| names.len())
@@ -229,7 +246,7 @@ impl PubSub {
             let local = self.names.read().get(&(namespace, kind)).and_then(|names| names.get(name)).map(count);
             local.unwrap_or(0) + if view.is_global { self.remote_subscribers(namespace, kind, name) } else { 0 }
         };
-        self.audience(view.namespace, name).map(in_namespace).sum()
+        self.audience(view.namespace, name).filter(|_| view.covers(name)).map(in_namespace).sum()
     }
 
     fn remote_subscribers(&self, namespace: Namespace, kind: Kind, name: &[u8]) -> usize {
@@ -287,7 +304,11 @@ impl PubSub {
         let [plain, numbered] = [None, number].map(|number| LazyCell::new(move || push::message(head, body, number)));
         let bytes_max = self.backlog_bytes_max();
         let send = |client: &Client| client.send(if client.has_sidecar() { &numbered } else { &plain }, bytes_max);
-        to.iter().filter(|(id, client)| select(client) && send(client) && **id < LEAVING).count()
+        // A cluster client subscribes to the notifications of each node.
+        let slot = LazyCell::new(|| notified_key(body).map(Slot::of_key));
+        let is_for =
+            |client: &Client| client.node_slots.get().is_none_or(|slots| slot.is_none_or(|it| slots.contains(it)));
+        to.iter().filter(|(id, client)| select(client) && is_for(client) && send(client) && **id < LEAVING).count()
     }
 
     fn change(&self, group: (Namespace, Kind), name: &[u8], announce: bool, change: impl FnOnce(&mut Subscribers)) {

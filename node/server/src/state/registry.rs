@@ -17,6 +17,7 @@ use std::time::Duration;
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 use ringmaster_replica::Mono;
+use ringmaster_ring::SlotRange;
 use ringmaster_runtime::env::boot_now;
 
 use super::acl::{CommandId, DEFAULT};
@@ -275,6 +276,8 @@ pub(crate) struct Client {
     pub(crate) is_unlisted: AtomicBool,
     /// The client has a sidecar, at this member or at the one that forwards its requests.
     pub(crate) has_sidecar: AtomicBool,
+    /// The slots of the node at which a cluster client has reached its sidecar. It is told only about their keys.
+    pub(crate) node_slots: OnceLock<SlotRange>,
     /// The client's sidecar can move it to another member, so a retired member need not close its connection.
     pub(crate) can_move: AtomicBool,
     /// Another member forwards this client's requests, so it does not count against `maxclients`.
@@ -402,6 +405,7 @@ impl Client {
             at_proxy_port: AtomicBool::new(false),
             is_unlisted: AtomicBool::new(false),
             has_sidecar: AtomicBool::new(false),
+            node_slots: OnceLock::new(),
             can_move: AtomicBool::new(false),
             is_limit_exempt: AtomicBool::new(false),
             info: ClientInfo {

@@ -4,13 +4,10 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use ringmaster_ring::{
-    Holder, Member, MemberId, MemberState, Presence, Ring, SLOT_COUNT, Shard, ShardId, Slot, SlotRange, StableAddress,
-};
+use ringmaster_ring::{Holder, Member, MemberId, Ring, SLOT_COUNT, Shard, ShardId, Slot, SlotRange, StableAddress};
 use tokio::sync::watch;
 
 use super::tls::Tls;
@@ -102,27 +99,6 @@ impl Topology {
         ring.shards.retain(|_, shard| shard.slots.iter().any(|range| range.contains(slot)));
         ring.shards.values_mut().for_each(|shard| shard.slots = SlotRange::split(1));
         Self::new(Arc::new(ring), self.me)
-    }
-
-    /// The cluster as a cluster client sees it through a sidecar: one node at the sidecar's address. Its id is the same
-    /// at every member.
-    pub(crate) fn as_one_node(&self, at: SocketAddr) -> Self {
-        let mut ring = Ring::clone(&self.ring);
-        let me = MemberId(0);
-        let shard = ShardId(0);
-        let mut member = ring.members.remove(&self.me);
-        let mut only = ring.shards.pop_first().map(|(_, shard)| shard);
-        if let Some((member, only)) = member.as_mut().zip(only.as_mut()) {
-            (member.shard, member.state, member.stable_address) = (Some(shard), MemberState::Active, None);
-            (only.primary.member, only.slots) = (me, SlotRange::split(1));
-            if let Some(Presence { address, .. }) = &mut member.present {
-                (address.host, address.client_port) = (at.ip().to_string(), at.port());
-            }
-        }
-        ring.members = member.map(|member| (me, member)).into_iter().collect();
-        ring.shards = only.map(|only| (shard, only)).into_iter().collect();
-        ring.stable_addresses = Default::default();
-        Self::new(Arc::new(ring), me)
     }
 
     /// Whether this member holds a copy of the slot's shard.

@@ -16,7 +16,7 @@ use crate::state::tls::Tls;
 use crate::state::topology::Topology;
 
 pub(super) fn cluster(call: &Call<'_>, reply: &mut ReplyBuf) {
-    let tls = call.thread.tls_of(&call.session.client).filter(|_| call.session.one_node.is_none());
+    let tls = call.thread.tls_of(&call.session.client).filter(|_| call.session.sidecar_nodes.is_none());
     match call.subcommand().as_str() {
         "KEYSLOT" => reply.integer(call.session.db.slot_of(call.arg(2)).number().into()),
         _ if !call.sees_cluster() => reply.error(CLUSTER_MODE_OFF),
@@ -86,7 +86,11 @@ const HELP: &[&str] = &[
 /// The cluster as this client is shown it.
 fn shown(call: &Call<'_>) -> Option<Rc<Topology>> {
     let topology = call.topology()?;
-    Some(call.session.one_node.as_deref().map(|at| Rc::new(topology.as_one_node(*at))).unwrap_or(topology))
+    let Some(mut nodes) = call.session.sidecar_nodes.as_deref().copied() else { return Some(topology) };
+    if call.session.db.slot().is_some() {
+        nodes.count = 1;
+    }
+    Some(Rc::new(nodes.topology(&topology)))
 }
 
 fn with_ring(call: &Call<'_>, reply: &mut ReplyBuf, write: impl FnOnce(&Topology, &mut ReplyBuf)) {

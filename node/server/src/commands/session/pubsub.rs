@@ -24,7 +24,7 @@ const TOO_MANY_NAMES: &str = "ERR there are too many subscriptions to count on t
 
 impl Session {
     pub(super) fn pubsub_view(&self) -> View {
-        View::of(&self.client)
+        View::at_node(&self.client)
     }
 
     /// Call after the database has changed. Subscriptions and tracking cannot move into or out of a bucket, so a client

@@ -1,6 +1,5 @@
 //! The state of one client connection, in parts with one job each. The commands that change a part are in other files.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -28,6 +27,7 @@ use crate::state::pubsub::Subscriptions;
 use crate::state::registry::Client;
 use crate::state::retirement::moving::Notifications;
 use crate::state::ring_config::Proposal;
+use crate::state::sidecar_nodes::SidecarNodes;
 
 /// The state of one client connection.
 #[derive(Debug)]
@@ -68,8 +68,8 @@ pub(crate) struct Session {
     pub(super) fetches: Option<Fetches>,
     /// The connection's first request was a sidecar's greeting, so it continues as a link.
     pub(crate) greeting: Option<Box<Greeting>>,
-    /// For a cluster client with a sidecar: the address of the one node that it sees.
-    pub(crate) one_node: Option<Box<SocketAddr>>,
+    /// For a cluster client with a sidecar: the nodes that it sees.
+    pub(crate) sidecar_nodes: Option<Box<SidecarNodes>>,
     /// A request may have changed the state that a ticket holds.
     pub(crate) is_changed: bool,
     /// How many of the next subscriptions come from a former primary.
@@ -215,7 +215,7 @@ impl Session {
             watched: transaction::WatchedKeys::default(),
             fetches: None,
             greeting: None,
-            one_node: None,
+            sidecar_nodes: None,
             is_changed: false,
             late_subscriptions: 0,
         }

@@ -66,6 +66,7 @@ impl Session {
         state.set_lost_watch(self.ties().is_watching);
         let open = self.transaction.as_deref();
         Some(Snapshot {
+            is_from_proxy_port: self.peer.at_proxy_port && self.sidecar_nodes.is_none(),
             state,
             mode: self.reply_mode,
             transaction: open.map(|transaction| transaction.as_requests().wire().to_vec()).unwrap_or_default(),

@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Waker};
 
-use ringmaster_ring::Slot;
+use ringmaster_ring::{Feature, Slot};
 use ringmaster_sidecar::frames::Greeting;
 
 use super::{Connection, Front, limits};
@@ -17,6 +17,7 @@ use crate::proxy::sidecar::{Handover, Sidecar, take_unexecuted};
 use crate::proxy::ticket::Snapshot;
 use crate::proxy::upstream::{WITHDRAW, WITHDRAWN, mark_with};
 use crate::state::refusals::Refusal;
+use crate::state::sidecar_nodes::home_of;
 
 impl Connection {
     pub(super) fn continue_as_link(self: Box<Self>, greeting: Greeting) {
@@ -26,14 +27,18 @@ impl Connection {
 
     /// Serves the session of a sidecar's link.
     pub(in crate::frontend) async fn serve_sidecar(start: Start) -> Result<(), Refusal> {
-        let Start { thread, stream, registration, sidecar, address, ticket, input, doubtful_bytes } = start;
-        // A cluster client would bypass its sidecar. So it is shown one node, and served as at the proxy port.
-        let is_cluster_client =
-            thread.config.cluster_mode && !registration.client.at_proxy_port.swap(true, Ordering::Relaxed);
+        let Start { thread, stream, registration, sidecar, nodes, ticket, input, doubtful_bytes } = start;
+        // A cluster client would bypass its sidecar. So it is shown nodes there, and served as at the proxy port.
+        let is_cluster_client = thread.config.cluster_mode
+            && !registration.client.at_proxy_port.swap(true, Ordering::Relaxed)
+            && !ticket.as_ref().is_some_and(|ticket| ticket.snapshot.is_from_proxy_port);
         let mut connection =
             Box::new(Self { sidecar: Some(Rc::clone(&sidecar)), ..Self::new(thread, stream, registration) });
         let Self { thread, session, replies, .. } = &mut *connection;
-        session.one_node = is_cluster_client.then(|| Box::new(address));
+        session.sidecar_nodes = is_cluster_client.then(|| Box::new(nodes));
+        if let Some(slots) = nodes.slots().filter(|_| is_cluster_client) {
+            session.client.node_slots.get_or_init(|| slots);
+        }
         if let Some(ticket) = ticket {
             session.log_in_by_ticket(&thread.shared.acl, &ticket)?;
             let (protocol, barrier) = session.restore(thread, &ticket.snapshot).await?;
@@ -155,11 +160,15 @@ impl Connection {
     /// Counts a request of a proxied client. If one primary executes many of them, suggests that the session move there.
     pub(super) fn seek_primary(&self, len: usize, is_forwarded: bool) {
         let Self { sidecar: Some(sidecar), session, thread, .. } = self else { return };
-        if sidecar.count_request(len, is_forwarded)
-            // The ring does not know the members' proxy ports.
-            && (!thread.config.cluster_mode || session.one_node.is_some())
+        let home = || session.client.node_slots.get().copied().map(home_of);
+        // The sidecar sends a node's later connections to the same member, so that move pays at once.
+        let is_astray = || !sidecar.has_suggested() && home().is_some_and(|home| !thread.rings.is_mine(home));
+        // A member of the previous release would show such a client a cluster at its client port.
+        let is_from_proxy_port = || thread.config.cluster_mode && session.sidecar_nodes.is_none();
+        if (sidecar.count_request(len, is_forwarded) || is_forwarded && is_astray())
             && let Some(topology) = thread.rings.newest()
-            && let Some(slot) = session.db.slot().or((!topology.is_sharded()).then_some(Slot::FIRST))
+            && (topology.ring.has(Feature::SidecarNodes) || !is_from_proxy_port())
+            && let Some(slot) = session.db.slot().or_else(home).or((!topology.is_sharded()).then_some(Slot::FIRST))
             && session.can_move_unnoticed(&thread.shared.acl)
         {
             sidecar.suggest_primary(&topology, slot);

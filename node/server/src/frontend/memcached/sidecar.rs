@@ -16,7 +16,7 @@ const GET: &str = "mc.get";
 
 /// Serves the session of a sidecar's link.
 pub(in crate::frontend) async fn serve(start: Start, bucket: Option<(String, Database)>) -> Result<(), Refusal> {
-    let Start { thread, stream, registration, sidecar, address: _, ticket, input, doubtful_bytes } = start;
+    let Start { thread, stream, registration, sidecar, nodes: _, ticket, input, doubtful_bytes } = start;
     let bucket = bucket.as_ref().map(|(name, db)| (name.as_str(), *db));
     let mut connection = Connection::new(&thread, stream, &registration, bucket).ok_or(Refusal::User)?;
     if let Some(ticket) = ticket {

@@ -39,6 +39,10 @@ impl Sidecar {
         is_due
     }
 
+    pub(crate) fn has_suggested(&self) -> bool {
+        self.state.borrow().seeking.suggested.is_some()
+    }
+
     /// Asks the sidecar to open a link to the primary of `slot`.
     pub(crate) fn suggest_primary(&self, topology: &Topology, slot: Slot) {
         let state = &mut *self.state.borrow_mut();

@@ -10,9 +10,8 @@ use ringmaster_source::SourceTopology;
 use super::cursor::{Cursor, page};
 use super::request::{Request, bulk, encode, error, integer, is_null};
 use super::router::{Answer, Context, Failure, Router};
-use crate::proxy::merge::{Join, array, elements, text};
+use crate::proxy::merge::{Join, OK, elements, keys_in, text};
 
-const OK: &[u8] = b"+OK\r\n";
 /// The maximum number of RANDOMKEY calls to find a key in our slots.
 const DRAWS: usize = 64;
 
@@ -171,9 +170,7 @@ impl KeyspaceCommand {
 
     /// Filters an encoded array of keys down to those in our slots.
     fn filter(&self, keys: &[u8]) -> Vec<u8> {
-        let mut keys = elements(keys);
-        keys.retain(|key| self.has(Slot::of_key(text(key))));
-        array(&keys)
+        keys_in(&self.slots, &[keys])
     }
 }
 

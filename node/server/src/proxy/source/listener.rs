@@ -21,6 +21,7 @@ use super::request::is_null;
 use crate::proxy::merge::{elements, is_error, text};
 use crate::routing::is_primary;
 use crate::state::following::Servers;
+use crate::state::notifications::notified_key;
 use crate::state::pubsub::mirror::{OnDrop, Update};
 use crate::state::pubsub::{Kind, View, is_keyspace_channel};
 use crate::state::registry::Client;
@@ -34,7 +35,7 @@ const TICK: Duration = Duration::from_millis(100);
 const PING_TICKS: u32 = 5;
 const SUSPECT_TICKS: u32 = 15;
 const DEAD_TICKS: u32 = 100;
-const OWN: View = View { namespace: None, is_global: false };
+const OWN: View = View::local(None);
 
 /// Runs a task for each primary of the source, and sends every update to all of them.
 pub(super) async fn run(thread: &Rc<Thread>, mut updates: UnboundedReceiver<Update>) {
@@ -276,7 +277,7 @@ impl<'a> Listener<'a> {
 
     fn deliver(&self, kind: Kind, name: &[u8], channel: &[u8], payload: &[u8]) {
         let Thread { shared, rings, .. } = self.thread;
-        let key = notified_key(channel, payload);
+        let key = notified_key([channel, payload]);
         // After the cut-over, keys expire both here and at the source, so drop the source's notifications.
         if key.is_some() && !shared.pubsub.mirror.is_on() {
             return;
@@ -299,12 +300,4 @@ impl<'a> Listener<'a> {
             }
         }
     }
-}
-
-/// The key that a keyspace notification is about. None for other messages.
-fn notified_key<'a>(channel: &'a [u8], payload: &'a [u8]) -> Option<&'a [u8]> {
-    if channel.starts_with(b"__keyevent@") {
-        return Some(payload);
-    }
-    channel.strip_prefix(b"__keyspace@")?.splitn(2, |byte| *byte == b':').nth(1)
 }

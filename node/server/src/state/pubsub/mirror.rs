@@ -90,7 +90,7 @@ impl PubSub {
             return None;
         }
         deferred.0.push(message.clone());
-        Some(self.receivers(View { namespace: message.bucket, is_global: false }, message))
+        Some(self.receivers(View::local(message.bucket), message))
     }
 
     pub(crate) fn end_mirror(&self) {
@@ -116,7 +116,7 @@ impl PubSub {
 
     /// How many subscribers of a channel the source does not count, because it sees each member as one subscriber.
     pub(crate) fn uncounted(&self, kind: Kind, channel: &[u8]) -> usize {
-        let local = self.subscribers(View { namespace: None, is_global: false }, kind, channel).saturating_sub(1);
+        let local = self.subscribers(View::local(None), kind, channel).saturating_sub(1);
         local + self.sum_announced(None, kind, channel, |announced| counted(announced).saturating_sub(1))
     }
 }

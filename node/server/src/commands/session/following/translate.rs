@@ -50,6 +50,7 @@ pub(in crate::commands::session) fn classify(
             Script => CommandClass::LocalInEngine,
             // Cluster clients add up the answers of all members themselves.
             Pubsub if call.is_cluster_client() || subcommand(args).starts_with("SHARD") => CommandClass::Local,
+            Pubsub if call.session.client.node_slots.get().is_some() => CommandClass::Local,
             Watch if call.session.is_queueing() => CommandClass::Local,
             Function | Publish | Pubsub | Spublish | Watch => CommandClass::Single,
             Exec => CommandClass::Exec,
