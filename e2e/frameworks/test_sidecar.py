@@ -104,11 +104,12 @@ def maintain(playground, rounds, shards=()):
         print(f"all members were replaced in {time.monotonic() - began:.0f} s")
 
 
-@pytest.mark.parametrize("mode", ["standalone", "cluster"])
-def test_libraries_notice_nothing(mode, rounds, start_playground, started, tmp_path):
+@pytest.mark.parametrize(("mode", "shards"), [("standalone", 1), ("cluster", 1), ("cluster", 2)])
+def test_libraries_notice_nothing(mode, shards, rounds, start_playground, started, tmp_path):
     # The playground has no stable addresses, so the members of a sharded cluster would linger for a minute.
     maintenance = {"lingerSeconds": 2} if mode == "cluster" else {}
     playground, service, where = start_pair(start_playground, tmp_path, mode, **maintenance)
+    maintain(playground, 0, [shards])
     sidecar = started(Sidecar(playground, started(service).port))
     (port,), (variable,) = sidecar.ports, where
 
@@ -124,8 +125,10 @@ def test_libraries_notice_nothing(mode, rounds, start_playground, started, tmp_p
     timed = {name: start([HERE / "timed", name, "127.0.0.1", str(port)], f"timed {name}") for name in names}
     publisher = started(Publisher(port))
     until(lambda: all(one.said for one in [*listeners.values(), *timed.values()]), "not all of them have started")
+    if mode == "cluster":
+        assert len(redis.RedisCluster("127.0.0.1", port).get_primaries()) == shards
 
-    maintain(playground, rounds, shards=[2, 1] if mode == "cluster" else [])
+    maintain(playground, rounds, shards=[shards + 1, 1, shards] if mode == "cluster" else [])
 
     workers.go_on()
     assert publisher.is_alive()

@@ -45,6 +45,7 @@ mod shared_settings;
 mod shared_users;
 mod sidecar_losses;
 mod sidecar_moves;
+mod sidecar_nodes;
 mod sidecar_receipts;
 mod sidecar_seeking;
 mod sidecar_sessions;

@@ -27,6 +27,18 @@ impl Site {
         Self::with_relay(shape, port_of, |service| service)
     }
 
+    /// Like [`Self::new`], with a sidecar that shows cluster clients several nodes.
+    pub fn with_nodes(shape: Shape) -> Self {
+        let mut site = Self::new(shape, Member::port);
+        site.restart_with_nodes();
+        site
+    }
+
+    pub fn restart_with_nodes(&mut self) {
+        let service = Arc::clone(&self.service);
+        self.sidecar = Sidecar::new(move || Some(service.load(Ordering::SeqCst)), None, true);
+    }
+
     /// `relay` gets the Service's port, and returns the one that the sidecar dials.
     pub fn with_relay(
         shape: Shape,

@@ -1,7 +1,7 @@
 //! The cluster of one round: starts its playground, keeps its current topology, and opens connections to it.
 
 use std::io::{self, BufReader, Read, Write};
-use std::net::TcpStream;
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -116,12 +116,16 @@ impl Cluster {
     }
 
     pub fn connect(&self, port: u16) -> anyhow::Result<Connection> {
-        let socket = TcpStream::connect(("127.0.0.1", port))?;
+        self.connect_to(localhost(port))
+    }
+
+    pub fn connect_to(&self, address: SocketAddr) -> anyhow::Result<Connection> {
+        let socket = TcpStream::connect(address)?;
         socket.set_nodelay(true)?;
         socket.set_read_timeout(Some(HANG_TIMEOUT))?;
         socket.set_write_timeout(Some(HANG_TIMEOUT))?;
         let plain = socket.try_clone()?;
-        let is_sidecar = self.sidecars.as_ref().is_some_and(|sidecars| sidecars.listen_at(port));
+        let is_sidecar = self.sidecars.as_ref().is_some_and(|sidecars| sidecars.listen_at(address.port()));
         let stream: Box<dyn Stream> = match self.tls.as_ref().filter(|_| !is_sidecar) {
             Some(tls) => {
                 Box::new(StreamOwned::new(ClientConnection::new(Arc::clone(tls), TLS_NAME.try_into()?)?, plain))
@@ -182,6 +186,10 @@ pub fn limit_bytes(mut resource: serde_json::Value) -> anyhow::Result<u64> {
     resource["metadata"]["namespace"] = "default".into();
     let spec = Spec::of(&serde_json::from_value(resource)?, "image").map_err(|problems| anyhow!("{problems:?}"))?;
     Ok(MemberMemory::for_spec(&spec, spec.memory_max).limit().0)
+}
+
+pub fn localhost(port: u16) -> SocketAddr {
+    (Ipv4Addr::LOCALHOST, port).into()
 }
 
 /// Polls until `poll` returns a value.

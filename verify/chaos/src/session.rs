@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, ErrorKind, Write};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,9 +11,10 @@ use ringmaster_differential::generate::keys_of;
 use ringmaster_differential::reply::Reply;
 use ringmaster_differential::target::{Command, encode};
 use ringmaster_engine::Protocol;
-use ringmaster_ring::{Ring, Shard, Slot};
+use ringmaster_ring::{Ring, Shard, Slot, SlotRange};
+use ringmaster_sidecar::nodes::Node;
 
-use crate::cluster::{Cluster, Connection, HANG_TIMEOUT, Topology, unless_disconnected, wait_for};
+use crate::cluster::{Connection, HANG_TIMEOUT, Topology, localhost, unless_disconnected, wait_for};
 use crate::history::{short_list, short_reply};
 use crate::request::{Outcome, Request, words};
 use crate::scenario::NAME;
@@ -23,7 +25,8 @@ const BACKOFF: Duration = Duration::from_millis(50);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Route {
-    /// The client port: of a sidecar, or of each key's primary in cluster mode, or else of any copy.
+    /// The client port: in cluster mode, of each key's primary or its node at a sidecar. Otherwise of a sidecar, or else
+    /// of any copy.
     ClientPort,
     /// The proxy port of a sidecar, or else of any copy.
     ProxyPort,
@@ -41,9 +44,9 @@ pub struct Session<'a> {
     pub protocol: Protocol,
     /// As in a client library, the topology is refreshed only after an error.
     topology: Arc<Topology>,
-    connections: BTreeMap<u16, Connection>,
-    /// The requests that await replies, each with the ports that it was sent to. `None` stands for a failed connect.
-    pending: Vec<(Request, Vec<Option<u16>>)>,
+    connections: BTreeMap<SocketAddr, Connection>,
+    /// The requests that await replies, each with the addresses that it was sent to. `None` stands for a failed connect.
+    pending: Vec<(Request, Vec<Option<SocketAddr>>)>,
     /// The slot of the last key. Requests without a key are routed by this slot too.
     slot: Slot,
 }
@@ -70,8 +73,7 @@ impl<'a> Session<'a> {
 
     /// Whether the session has one connection per shard, so that requests are ordered only within a slot.
     pub fn is_cluster_client(&self) -> bool {
-        let Cluster { scenario, sidecars, .. } = self.client.cluster;
-        scenario.cluster_mode && (self.route == Route::Replica || self.route == Route::ClientPort && sidecars.is_none())
+        self.client.cluster.scenario.cluster_mode && matches!(self.route, Route::Replica | Route::ClientPort)
     }
 
     /// The slot of all keys, if the tenant is a bucket on one shard.
@@ -99,18 +101,18 @@ impl<'a> Session<'a> {
     }
 
     pub fn send(&mut self, requests: Vec<Request>) -> anyhow::Result<()> {
-        let mut output: BTreeMap<u16, Vec<Command>> = BTreeMap::new();
+        let mut output: BTreeMap<SocketAddr, Vec<Command>> = BTreeMap::new();
         for request in requests {
-            let mut ports = Vec::new();
-            for port in self.destinations(&request)? {
-                ports.push(port.map(|port| self.open(port)).transpose()?.flatten());
+            let mut addresses = Vec::new();
+            for address in self.destinations(&request)? {
+                addresses.push(address.map(|address| self.open(address)).transpose()?.flatten());
             }
-            ports.iter().flatten().for_each(|port| output.entry(*port).or_default().extend(request.framed()));
-            self.pending.push((request, ports));
+            addresses.iter().flatten().for_each(|address| output.entry(*address).or_default().extend(request.framed()));
+            self.pending.push((request, addresses));
         }
-        for (port, connection) in &mut self.connections {
-            if let Some(commands) = output.get(port) {
-                self.client.history.record(format_args!("{:?} {port}: sends {}", self.route, commands.len()));
+        for (address, connection) in &mut self.connections {
+            if let Some(commands) = output.get(address) {
+                self.client.history.record(format_args!("{:?} {address}: sends {}", self.route, commands.len()));
                 // Reading the replies reveals a broken connection.
                 unless_disconnected(write(&mut connection.stream, commands))?;
             }
@@ -122,15 +124,15 @@ impl<'a> Session<'a> {
     pub fn receive(&mut self) -> anyhow::Result<Vec<Outcome>> {
         let mut outcomes = Vec::new();
         let mut is_misrouted = false;
-        for (request, ports) in std::mem::take(&mut self.pending) {
+        for (request, addresses) in std::mem::take(&mut self.pending) {
             let mut parts = Vec::new();
-            for port in ports {
-                let replies = port.map(|port| self.read_replies(port, &request)).transpose()?.flatten();
+            for address in addresses {
+                let replies = address.map(|address| self.read_replies(address, &request)).transpose()?.flatten();
                 let is_oom = replies.iter().flatten().any(mentions_oom);
                 ensure!(!is_oom || self.client.tenant.may_get_oom, "OOM, although there is room or keys to evict");
                 let outcome = match replies.and_then(|mut replies| replies.pop()) {
                     Some(reply) => request.outcome(reply),
-                    None if port.is_some() => Outcome::InDoubt,
+                    None if address.is_some() => Outcome::InDoubt,
                     None => Outcome::Refused,
                 };
                 is_misrouted |= !is_oom && !matches!(outcome, Outcome::Executed(_));
@@ -173,22 +175,34 @@ impl<'a> Session<'a> {
         Ok(PushEvent::Push(push))
     }
 
-    fn destinations(&mut self, request: &Request) -> anyhow::Result<Vec<Option<u16>>> {
+    fn destinations(&mut self, request: &Request) -> anyhow::Result<Vec<Option<SocketAddr>>> {
         if !self.is_cluster_client() {
-            return Ok(vec![self.server_port()?]);
+            return Ok(vec![self.server_port()?.map(localhost)]);
         }
-        let ring = &self.topology.ring;
-        let port_in = |shard: &Shard| {
-            let replica = shard.in_sync.keys().find(|member| **member != shard.primary.member);
-            let member = replica.filter(|_| self.route == Route::Replica).unwrap_or(&shard.primary.member);
-            self.topology.process(*member).map(|process| process.client_port)
-        };
-        if request.commands()[0][0] == b"FLUSHDB" && self.bucket_slot().is_none() {
-            return Ok(ring.shards.values().filter(|shard| !shard.slots.is_empty()).map(port_in).collect());
-        }
+        let is_for_all = request.commands()[0][0] == b"FLUSHDB" && self.bucket_slot().is_none();
         let key = request.commands().iter().flat_map(keys_of).next();
         self.slot = self.bucket_slot().or(key.map(Slot::of_key)).unwrap_or(self.slot);
-        Ok(vec![ring.shard_of_slot(self.slot).and_then(|(_, shard)| port_in(shard))])
+        let cluster = self.client.cluster;
+        if let Some(sidecars) = cluster.sidecars.as_ref().filter(|_| self.route == Route::ClientPort) {
+            if self.bucket_slot().is_some() {
+                return Ok(vec![Some(localhost(sidecars.client.port))]);
+            }
+            // Scaling leaves these nodes as they are. With one shard, they are those of a cluster that was scaled in.
+            let count = u8::try_from(cluster.scenario.shards.max(2))?;
+            let nodes = Node::all(count).zip(SlotRange::split(count.into()));
+            let chosen = nodes.filter(|(_, slots)| is_for_all || slots.contains(self.slot));
+            return Ok(chosen.map(|(node, _)| Some((node.ip(), sidecars.client.port).into())).collect());
+        }
+        let ring = &self.topology.ring;
+        let address_in = |shard: &Shard| {
+            let replica = shard.in_sync.keys().find(|member| **member != shard.primary.member);
+            let member = replica.filter(|_| self.route == Route::Replica).unwrap_or(&shard.primary.member);
+            self.topology.process(*member).map(|process| localhost(process.client_port))
+        };
+        if is_for_all {
+            return Ok(ring.shards.values().filter(|shard| !shard.slots.is_empty()).map(address_in).collect());
+        }
+        Ok(vec![ring.shard_of_slot(self.slot).and_then(|(_, shard)| address_in(shard))])
     }
 
     /// The port to use if the session is not a cluster client.
@@ -201,7 +215,7 @@ impl<'a> Session<'a> {
             Ok(address.elements().get(1).and_then(|port| String::from_utf8_lossy(port.text()).parse().ok()))
         };
         Ok(match (self.connections.keys().next(), self.route) {
-            (Some(port), _) => Some(*port),
+            (Some(address), _) => Some(address.port()),
             (None, Route::Sentinel) => {
                 unless_disconnected(cluster.ports.sentinel.map_or(Ok(None), ask_sentinel))?.flatten()
             }
@@ -213,24 +227,24 @@ impl<'a> Session<'a> {
         })
     }
 
-    /// Returns the port if the session is connected to it afterwards.
-    fn open(&mut self, port: u16) -> anyhow::Result<Option<u16>> {
-        if !self.connections.contains_key(&port) {
-            let Some(connection) = unless_disconnected(self.log_in(port))?.flatten() else { return Ok(None) };
-            self.connections.insert(port, connection);
+    /// Returns the address if the session is connected to it afterwards.
+    fn open(&mut self, address: SocketAddr) -> anyhow::Result<Option<SocketAddr>> {
+        if !self.connections.contains_key(&address) {
+            let Some(connection) = unless_disconnected(self.log_in(address))?.flatten() else { return Ok(None) };
+            self.connections.insert(address, connection);
         }
-        Ok(Some(port))
+        Ok(Some(address))
     }
 
     /// `None` if the member refuses the login, as it does until it has received the ring.
-    fn log_in(&self, port: u16) -> anyhow::Result<Option<Connection>> {
+    fn log_in(&self, address: SocketAddr) -> anyhow::Result<Option<Connection>> {
         let Client { cluster, tenant, database, history, .. } = self.client;
         let version = if self.protocol == Protocol::Resp3 { 3 } else { 2 };
         let mut commands = vec![words(&format!("HELLO {version} AUTH {0} {0}", tenant.name))];
         commands.push(words(&format!("SELECT {database}")));
         commands.extend((self.route == Route::Replica && self.is_cluster_client()).then(|| words("READONLY")));
-        history.record(format_args!("{:?} {port}: connects", self.route));
-        let mut connection = cluster.connect(port)?;
+        history.record(format_args!("{:?} {address}: connects", self.route));
+        let mut connection = cluster.connect_to(address)?;
         write(&mut connection.stream, &commands)?;
         for _ in &commands {
             if let Reply::Error(error) = Reply::read(&mut connection.stream)? {
@@ -242,25 +256,25 @@ impl<'a> Session<'a> {
     }
 
     /// `None` if the connection broke before the last reply.
-    fn read_replies(&mut self, port: u16, request: &Request) -> anyhow::Result<Option<Vec<Reply>>> {
+    fn read_replies(&mut self, address: SocketAddr, request: &Request) -> anyhow::Result<Option<Vec<Reply>>> {
         let count = match request {
             Request::Single(_) => 1,
             Request::Transaction(commands) => commands.len() + 2,
         };
         let mut replies = Vec::new();
-        while let Some(connection) = self.connections.get_mut(&port).filter(|_| replies.len() < count) {
+        while let Some(connection) = self.connections.get_mut(&address).filter(|_| replies.len() < count) {
             let reply = unless_disconnected(Reply::read(&mut connection.stream));
-            match reply.map_err(|error| error.context(format!("{request} at port {port}")))? {
+            match reply.map_err(|error| error.context(format!("{request} at {address}")))? {
                 Some(Reply::Push(parts)) if parts[0].text() != b"subscribe" => {}
                 Some(reply) => replies.push(reply),
-                None => drop(self.connections.remove(&port)),
+                None => drop(self.connections.remove(&address)),
             }
         }
         let is_complete = replies.len() == count;
         replies.dedup();
         let summary = short_list(&replies, " ", short_reply);
         let end = if is_complete { "" } else { "(disconnected)" };
-        self.client.history.record(format_args!("{:?} {port}: {request} -> {summary}{end}", self.route));
+        self.client.history.record(format_args!("{:?} {address}: {request} -> {summary}{end}", self.route));
         Ok(is_complete.then_some(replies))
     }
 }

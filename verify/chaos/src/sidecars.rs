@@ -20,14 +20,14 @@ pub struct Sidecars {
 
 impl Sidecars {
     pub fn start(topology: &Arc<Mutex<Arc<Topology>>>, tls: Option<&Arc<ClientConfig>>) -> Self {
-        let start = |port: fn(&Process) -> u16| {
+        let start = |port: fn(&Process) -> u16, listens_as_nodes| {
             let topology = Arc::clone(topology);
-            Sidecar::start(move || topology.lock().any_copy().map(port), tls.cloned())
+            Sidecar::new(move || topology.lock().any_copy().map(port), tls.cloned(), listens_as_nodes)
         };
         Self {
-            client: start(|process| process.client_port),
-            proxy: start(|process| process.proxy_port),
-            memcached: start(|process| process.memcached_port),
+            client: start(|process| process.client_port, true),
+            proxy: start(|process| process.proxy_port, false),
+            memcached: start(|process| process.memcached_port, false),
         }
     }
 
