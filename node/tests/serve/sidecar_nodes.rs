@@ -39,6 +39,7 @@ fn a_sidecar_keeps_the_nodes_that_matched_the_shards_when_it_started() {
     let mut site = Site::with_nodes(TWO_SHARDS);
     let halves = ["127.0.2.1 0-8191", "127.0.2.2 8192-16383"];
     assert_eq!(shown(&mut site.connect()), halves);
+    assert!(site.connect().ask("CLUSTERSCAN 0").contains("covers only one member"));
     let ids = nodes(&site, 2).into_iter().map(|(mut client, _)| client.ask("CLUSTER MYID")).collect::<Vec<_>>();
     assert_ne!(ids[0], ids[1]);
     site.cluster.move_slots(SlotRange::new(0, 4_095).unwrap(), ShardId(0), ShardId(1));

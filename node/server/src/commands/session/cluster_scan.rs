@@ -1,9 +1,10 @@
 //! CLUSTERSCAN, and SCAN over a whole cluster. This file picks the slots to scan here; the engine finds their keys.
 
-use ringmaster_engine::{ClusterCursor, ReplyBuf, slot_of_scan};
+use ringmaster_engine::{ClusterCursor, ReplyBuf, Routing, slot_of_scan};
 use ringmaster_replica::Access;
 use ringmaster_ring::Slot;
 
+use super::cluster::CLUSTER_MODE_OFF;
 use super::{Call, RequestOutcome, Session};
 use crate::commands::diversion::Diversion;
 use crate::commands::gated;
@@ -15,7 +16,7 @@ use crate::state::topology::Topology;
 pub(super) fn cluster_scan(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome {
     let thread = call.thread;
     if !thread.config.cluster_mode || call.session.peer.at_proxy_port {
-        reply.error("ERR This instance has cluster support disabled");
+        reply.error(if call.sees_cluster() { Routing::ONE_MEMBER } else { CLUSTER_MODE_OFF });
         return RequestOutcome::Replied;
     }
     let slot = match ClusterCursor::parse(call.arg(1)) {
