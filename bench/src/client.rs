@@ -7,7 +7,7 @@
 
 use std::collections::VecDeque;
 use std::io::{ErrorKind, Read, Write};
-use std::net::TcpStream;
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::num::NonZeroU64;
 use std::time::{Duration, Instant};
 
@@ -66,10 +66,19 @@ pub(crate) struct LoopResult {
 
 impl Client {
     pub(crate) fn connect(port: u16, protocol: Protocol, connections: usize, seed: u64) -> anyhow::Result<Self> {
+        Self::connect_to((Ipv4Addr::LOCALHOST, port).into(), protocol, connections, seed)
+    }
+
+    pub(crate) fn connect_to(
+        at: SocketAddr,
+        protocol: Protocol,
+        connections: usize,
+        seed: u64,
+    ) -> anyhow::Result<Self> {
         let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
         let mut all = Vec::with_capacity(connections);
         for number in 0..connections {
-            let stream = TcpStream::connect(("127.0.0.1", port)).context("cannot connect to the server")?;
+            let stream = TcpStream::connect(at).context("cannot connect to the server")?;
             stream.set_nodelay(true)?;
             stream.set_nonblocking(true)?;
             let data = epoll::EventData::new_u64(number as u64);

@@ -1,11 +1,12 @@
 //! Measures the cost of a request from a client without cluster support: the CPU time of all server processes, as a
 //! ratio to a Valkey primary with its replica. `docs/benchmarks/one-address.md` has the method.
 
+mod cluster_client;
 mod deployment;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::{Child, Command, Stdio};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 
@@ -16,8 +17,10 @@ use crate::load::{Load, Protocol, Request};
 use crate::results::Measure;
 
 const ROUNDS: usize = 7;
-/// Loads with large values have so few keys that the values take this much.
-const LARGE_VALUES_BYTES: u64 = 32 << 20;
+/// A load has so few keys that its values take at most this much.
+const VALUES_BYTES_MAX: u64 = 32 << 20;
+/// About how many bytes of values a connection writes at a time before a measurement.
+const FILL_BATCH_BYTES: usize = 8 << 10;
 pub(crate) const BASELINE_NAME: &str = "Valkey with a replica, µs";
 pub(crate) const BOTH_MEMBERS_NAME: &str = "both members of 1 × 2";
 
@@ -46,6 +49,10 @@ enum Entry {
     Memcached,
     /// A sidecar, whose Service leads to a replica.
     Sidecar,
+    /// The nodes that a cluster client sees through that sidecar.
+    SidecarNodes,
+    /// The primary, with TLS.
+    Tls,
 }
 
 const fn row(name: &'static str, topology: Topology, entry: Entry, user: Option<&'static str>) -> Row {
@@ -53,8 +60,9 @@ const fn row(name: &'static str, topology: Topology, entry: Entry, user: Option<
 }
 
 const BASELINE: Row = row(BASELINE_NAME, Topology::Valkey, Entry::Primary, None);
-const ROWS: [Row; 15] = [
+const ROWS: [Row; 18] = [
     row("Valkey with `WAIT 1`", Topology::Valkey, Entry::PrimaryWithWait, None),
+    row("Valkey with TLS", Topology::Valkey, Entry::Tls, None),
     row("primary of 1 × 2", Topology::OneShard, Entry::Primary, None),
     row("primary of 1 × 2, before", Topology::OneShardBefore, Entry::Primary, None),
     row("replica of 1 × 2", Topology::OneShard, Entry::Replica, None),
@@ -62,7 +70,9 @@ const ROWS: [Row; 15] = [
     row("sidecar of 1 × 2", Topology::OneShard, Entry::Sidecar, None),
     row("memcached of 1 × 2, at a primary", Topology::OneShard, Entry::Memcached, None),
     row("primary of 1 × 2, four threads", Topology::FourThreads, Entry::Primary, None),
-    row("sidecar of 3 × 2", Topology::ThreeShards, Entry::Sidecar, Some("default")),
+    row("primary of 1 × 2, with TLS", Topology::WithTls, Entry::Tls, None),
+    row("sidecar of 3 × 2, cluster client", Topology::ThreeShards, Entry::SidecarNodes, Some("default")),
+    row("sidecar of 3 × 2, other client", Topology::ThreeShards, Entry::Sidecar, Some("default")),
     row("port 6378 of 3 × 2, at a primary", Topology::ThreeShards, Entry::Proxy, Some("default")),
     row("port 6378 of 3 × 2, at a replica", Topology::ThreeShards, Entry::ProxyAtReplica, Some("default")),
     row("bucket of 3 × 2, at a primary", Topology::ThreeShards, Entry::Proxy, Some("spread")),
@@ -129,7 +139,7 @@ fn measure(bench: &Bench<'_>, targets: &[Target<'_>], column: &Column) -> anyhow
     let targets = targets.iter().filter(|target| match target.row.entry {
         // HTTP clients do not pipeline.
         Entry::Http => column.depth == 1,
-        Entry::Both => column.clients > 1,
+        Entry::Both | Entry::SidecarNodes => column.clients > 1,
         Entry::PrimaryWithWait => column.request == Request::Set,
         _ => true,
     });
@@ -167,14 +177,14 @@ struct Target<'a> {
 
 impl Target<'_> {
     fn load(&self, &Column { request, value_bytes, .. }: &Column) -> Load {
-        let keys = if value_bytes > 1 << 10 { LARGE_VALUES_BYTES / value_bytes as u64 } else { self.bench.keys };
+        let keys = self.bench.keys.min(VALUES_BYTES_MAX / value_bytes as u64);
         Load { keys, value_bytes, ..request.load() }
     }
 
     fn fill(&self, column: &Column) -> anyhow::Result<()> {
         let entry = match self.row.entry {
-            Entry::Http => Entry::Proxy,
-            Entry::Both | Entry::Memcached => Entry::Primary,
+            Entry::Http | Entry::SidecarNodes => Entry::Proxy,
+            Entry::Both | Entry::Memcached | Entry::Tls => Entry::Primary,
             entry => entry,
         };
         let mut client = Client::connect(self.deployment.port(entry)?, Protocol::Resp, 4, 1)?;
@@ -182,17 +192,22 @@ impl Target<'_> {
             client.authenticate(user, PASSWORD)?;
         }
         let load = self.load(column).fill_load();
-        client.closed_loop(load, if load.value_bytes > 1 << 10 { 1 } else { 128 }, StopAfter::Count(load.keys))?;
+        client.closed_loop(load, FILL_BATCH_BYTES.div_ceil(load.value_bytes), StopAfter::Count(load.keys))?;
         self.deployment.await_replicas()
     }
 
     /// Returns how many batches per client take about `Bench::duration`.
     fn warm_up(&self, column: &Column) -> anyhow::Result<usize> {
+        let time = |batches| {
+            let began = Instant::now();
+            self.send(column, batches, self.bench.rounds(ROUNDS)).map(|_| began.elapsed())
+        };
+        // With TLS, valkey-benchmark takes long to connect, so the run has to be longer.
+        let start = if self.row.entry == Entry::Tls { time(1)? } else { Duration::ZERO };
         let mut batches = 1;
         loop {
-            let began = Instant::now();
-            self.send(column, batches, self.bench.rounds(ROUNDS))?;
-            let scale = self.bench.duration.div_duration_f64(began.elapsed());
+            let elapsed = time(batches)?;
+            let scale = (self.bench.duration + 4 * start).div_duration_f64(elapsed);
             // A much shorter run would mostly time the start of the client.
             if scale < 2.0 {
                 return Ok((batches as f64 * scale).ceil() as usize);
@@ -211,6 +226,7 @@ impl Target<'_> {
                 let stop = StopAfter::Time(self.bench.duration);
                 return Ok(client.closed_loop(load, column.depth, stop)?.operations);
             }
+            Entry::SidecarNodes => return cluster_client::send(self, column, round),
             Entry::Both => vec![Entry::Primary, Entry::Replica],
             entry => vec![entry],
         };
@@ -233,6 +249,9 @@ impl Target<'_> {
         command.args(["-r", &load.keys.to_string(), "-d", &load.value_bytes.to_string()]);
         command.args(["-c", &column.clients.to_string()]);
         command.args(self.row.user.iter().flat_map(|user| ["--user", user, "-a", PASSWORD]));
+        if entry == Entry::Tls {
+            command.args(["--tls", "--insecure"]);
+        }
         let depth = column.depth.to_string();
         if entry == Entry::PrimaryWithWait {
             // Each WAIT counts as a request there.

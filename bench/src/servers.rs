@@ -254,7 +254,7 @@ impl Programs {
     }
 
     /// Writes a self-signed P-256 certificate for `localhost` and its key, and returns their paths.
-    fn write_certificate(&self, kind: Kind) -> anyhow::Result<[String; 2]> {
+    pub(crate) fn write_certificate(&self, kind: Kind) -> anyhow::Result<[String; 2]> {
         let signed = rcgen::generate_simple_self_signed(["localhost".to_owned()])?;
         let stem = absolute(self.folder.join(kind.name()))?;
         let [certificate, key] = ["crt", "key"].map(|extension| format!("{}.{extension}", stem.display()));

@@ -13,7 +13,7 @@ use ringmaster_testkit::process::KillOnDrop;
 
 use super::Entry;
 use crate::load::Protocol;
-use crate::servers::{Programs, retry, spawn};
+use crate::servers::{Kind, Programs, retry, spawn};
 use crate::usage::cpu_ns;
 
 /// The password of every user.
@@ -62,6 +62,8 @@ pub(super) enum Topology {
     OneShardBefore,
     /// As `OneShard`, with four serving threads in each member.
     FourThreads,
+    /// As `OneShard`, with a certificate.
+    WithTls,
     ThreeShards,
 }
 
@@ -86,17 +88,21 @@ impl Deployment {
         match topology {
             Topology::Valkey => new.start_valkey_shard(programs)?,
             Topology::Twemproxy => new.start_twemproxy(programs)?,
-            Topology::OneShard => new.start_ringmaster(programs, &programs.node, ONE_SHARD, 1, None)?,
+            Topology::OneShard => new.start_ringmaster(programs, &programs.node, (ONE_SHARD, &[]), 1, None)?,
             Topology::OneShardBefore => {
                 let node = programs.before.as_ref().context("--before is missing")?;
-                new.start_ringmaster(programs, node, ONE_SHARD, 1, None)?;
+                new.start_ringmaster(programs, node, (ONE_SHARD, &[]), 1, None)?;
             }
             Topology::FourThreads => {
                 let manifest = ONE_SHARD.replace("threads: 1", "threads: 4");
-                new.start_ringmaster(programs, &programs.node, &manifest, 1, None)?;
+                new.start_ringmaster(programs, &programs.node, (&manifest, &[]), 1, None)?;
+            }
+            Topology::WithTls => {
+                let [certificate, key] = programs.write_certificate(Kind::Ringmaster)?;
+                new.start_ringmaster(programs, &programs.node, (ONE_SHARD, &["--tls", &certificate, &key]), 1, None)?;
             }
             Topology::ThreeShards => {
-                new.start_ringmaster(programs, &programs.node, THREE_SHARDS, 3, Some("default"))?;
+                new.start_ringmaster(programs, &programs.node, (THREE_SHARDS, &[]), 3, Some("default"))?;
                 await_reply(new.port(Entry::Proxy)?, Some("spread"), "DBSIZE")?;
                 await_reply(new.port(Entry::ProxyAtReplica)?, Some("one-shard"), "DBSIZE")?;
             }
@@ -140,9 +146,12 @@ impl Deployment {
     }
 
     fn start_valkey_shard(&mut self, programs: &Programs) -> anyhow::Result<()> {
-        let primary = self.start_valkey(programs, &[])?;
+        let [certificate, key] = programs.write_certificate(Kind::Valkey)?;
+        let tls_port = free_port();
+        let tls = ["--tls-cert-file", &certificate, "--tls-key-file", &key, "--tls-auth-clients", "no"];
+        let primary = self.start_valkey(programs, &[&tls[..], &["--tls-port", &tls_port.to_string()]].concat())?;
         self.start_valkey(programs, &["--replicaof", "127.0.0.1", &primary.to_string()])?;
-        self.entries.push((Entry::Primary, primary));
+        self.entries.extend([(Entry::Primary, primary), (Entry::Tls, tls_port)]);
         self.asynchronous.push(primary);
         self.await_replicas()
     }
@@ -168,11 +177,11 @@ impl Deployment {
         &mut self,
         programs: &Programs,
         node: &Path,
-        manifest: &str,
+        (manifest, arguments): (&str, &[&str]),
         shards: usize,
         user: Option<&str>,
     ) -> anyhow::Result<()> {
-        let playground = self.playground.insert(programs.playground(node, manifest, &[])?);
+        let playground = self.playground.insert(programs.playground(node, manifest, arguments)?);
         let (primary, replica) = retry(|| roles(playground, shards))?;
         self.pids = playground.processes().iter().map(Process::id).collect();
         let sidecar = free_port();
@@ -180,6 +189,7 @@ impl Deployment {
         self.spawn(Command::new(node).args(["sidecar", "--http-port=0", &route]))?;
         self.entries = vec![
             (Entry::Primary, primary.client),
+            (Entry::Tls, primary.client),
             (Entry::Replica, replica.client),
             (Entry::Proxy, primary.proxy),
             (Entry::ProxyAtReplica, replica.proxy),
