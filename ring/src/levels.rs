@@ -120,7 +120,7 @@ pub enum Feature {
     Receipts,
     /// A primary answers `SESSIONSTATE` on a pinned connection.
     SessionReports,
-    /// A cluster client sees several nodes through its sidecar, and a ticket says if its session is from the proxy port.
+    /// A cluster client sees several nodes through its sidecar. A ticket says if it is from the proxy port.
     SidecarNodes,
 }
 

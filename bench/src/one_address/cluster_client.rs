@@ -30,7 +30,9 @@ impl Requests for InSlots {
 /// Returns how many requests were answered.
 pub(super) fn send(target: &Target<'_>, column: &Column, round: usize) -> anyhow::Result<u64> {
     let port = target.deployment.port(Entry::Sidecar)?;
-    let (load, user, stop) = (target.load(column), target.row.user, StopAfter::Time(target.bench.duration));
+    let load = target.load(column);
+    let user = target.row.user;
+    let stop = StopAfter::Time(target.bench.duration);
     let nodes: Vec<_> = Node::all(SHARDS).zip(SlotRange::split(SHARDS.into())).collect();
     let counts = in_parallel(&nodes, |(node, slots)| {
         let clients = (column.clients + usize::from(node.index)) / usize::from(SHARDS);

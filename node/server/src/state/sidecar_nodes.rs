@@ -39,7 +39,8 @@ impl SidecarNodes {
         let models = real.ring.members.get(&real.me).zip(real.ring.shards.values().next());
         for (node, slots) in Node::all(count).zip(SlotRange::split(count.into())) {
             let Some((member, shard)) = models else { break };
-            let (id, shard_id) = (id_of(node.index), ShardId(node.index.into()));
+            let id = id_of(node.index);
+            let shard_id = ShardId(node.index.into());
             let mut member =
                 Member { shard: Some(shard_id), state: MemberState::Active, stable_address: None, ..member.clone() };
             if let Some(present) = &mut member.present {

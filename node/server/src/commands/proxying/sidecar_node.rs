@@ -13,6 +13,8 @@ use crate::proxy::merge::{Join, OK};
 use crate::proxy::proxied::{Part, Target};
 use crate::state::following::follows;
 
+type ShardFilter<'a> = &'a dyn Fn(ShardId, &Shard) -> bool;
+
 /// `None` if the client is at no such node, or if every node answers the request for the whole cluster.
 pub(super) fn transport(session: &Session, request: TxnCommand<'_>, ring: &Ring) -> Option<Transport> {
     let slots = *session.client.node_slots.get().filter(|_| session.db.slot().is_none())?;
@@ -21,7 +23,7 @@ pub(super) fn transport(session: &Session, request: TxnCommand<'_>, ring: &Ring)
     let overlaps = |_: ShardId, shard: &Shard| shard.slots.iter().any(|range| range.overlaps(&slots));
     // What must be counted or done once in each shard is left to one node, which stays the same while slots move.
     let is_assigned = |id: ShardId, _: &Shard| id.0 % u16::from(count) == u16::from(index);
-    let (is_ours, join): (&dyn Fn(ShardId, &Shard) -> bool, _) = match (spec.name, spec.routing(args)?) {
+    let (is_ours, join): (ShardFilter<'_>, _) = match (spec.name, spec.routing(args)?) {
         ("scan", _) => {
             let mut slot = slot_of_scan(args.get(1)?)?;
             // The cursors of a migration's source do not follow the slots.
