@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use arrayvec::ArrayVec;
 use ringmaster_engine::{Flags, ReplyBuf, lookup};
 use ringmaster_replica::TicketKind;
 
@@ -205,10 +204,11 @@ pub(super) fn is_silent(before: ReplyMode, mode: &mut ReplyMode) -> bool {
 
 /// Calls `f` with the arguments as a slice, which is on the stack if there are few.
 pub(super) fn with_args<'a, T>(args: impl ExactSizeIterator<Item = &'a [u8]>, f: impl FnOnce(&[&[u8]]) -> T) -> T {
-    if args.len() > ARGS_INLINE {
+    let count = args.len();
+    if count > ARGS_INLINE {
         return f(&args.collect::<Vec<_>>());
     }
-    let mut few = ArrayVec::<_, ARGS_INLINE>::new();
-    few.extend(args);
-    f(&few)
+    let mut few: [&[u8]; ARGS_INLINE] = [&[]; ARGS_INLINE];
+    few.iter_mut().zip(args).for_each(|(target, arg)| *target = arg);
+    f(few.get(..count).unwrap_or_default())
 }
