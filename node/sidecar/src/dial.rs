@@ -16,7 +16,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_rustls::TlsConnector;
 
-use crate::frames::{self, Greeting, InvalidFrame, Kind, Purpose, Suggestion};
+use crate::frames::{self, Decoder, Greeting, Kind, Purpose, Suggestion};
 use crate::link::{Link, Stream};
 use crate::nodes::Node;
 use crate::{DIAL_TIMEOUT, Target};
@@ -36,6 +36,8 @@ const HOME_TIMEOUT: Duration = Duration::from_millis(250);
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(30);
 const LOOKUP_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const ATTEMPTS_BEFORE_LOOKUP: u32 = 3;
+/// A header, and the number of the member's process.
+const WELCOME_BYTES_MIN: usize = 12;
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// Keeps idle links in the tables of firewalls, and ends those whose member the ring does not miss.
 const KEEPALIVE: Duration = Duration::from_secs(60);
@@ -191,15 +193,7 @@ impl Dialer {
         let nodes = self.nodes.as_ref().map(|nodes| nodes.get().copied().unwrap_or(0));
         stream.write_all(Greeting { nodes, ..greeting }.to_string().as_bytes()).await?;
         stream.flush().await?;
-        let mut header = [0; 4];
-        let count = stream.read(&mut header).await?;
-        if count > 0 && header[0] != Kind::Welcome as u8 {
-            return Ok(Err(Refused));
-        }
-        stream.read_exact(header.get_mut(count..).unwrap_or_default()).await?;
-        let [_, 0, 0, len] = header else { return Err(InvalidFrame.into()) };
-        let mut welcome = vec![0; len.into()];
-        stream.read_exact(&mut welcome).await?;
+        let Some(welcome) = read_welcome(&mut stream).await? else { return Ok(Err(Refused)) };
         let process = frames::number(&welcome)?;
         let chosen = welcome.get(size_of_val(&process)).copied().unwrap_or(1);
         if nodes == Some(0) && self.nodes.as_ref().is_some_and(|nodes| *nodes.get_or_init(|| chosen) != chosen) {
@@ -242,6 +236,28 @@ impl Dialer {
         let addresses = &lock(&self.names).addresses;
         let address = addresses.get(attempt as usize % addresses.len().max(1));
         address.copied().ok_or_else(|| io::Error::other("the name has no address"))
+    }
+}
+
+/// The payload of the member's first frame, or `None` if it answers with something else. Later frames stay unread.
+async fn read_welcome(stream: &mut Stream) -> io::Result<Option<Vec<u8>>> {
+    let mut start = [0; WELCOME_BYTES_MIN];
+    let count = stream.read(&mut start).await?;
+    if count > 0 && start[0] != Kind::Welcome as u8 {
+        return Ok(None);
+    }
+    let mut decoder = Decoder::default();
+    let mut bytes = start.get(..count).unwrap_or_default().to_vec();
+    let mut welcome = None;
+    loop {
+        decoder.feed(&bytes, |_, payload| {
+            welcome = Some(payload.to_vec());
+            Ok(())
+        })?;
+        if welcome.is_some() {
+            return Ok(welcome);
+        }
+        bytes = vec![stream.read_u8().await?];
     }
 }
 
