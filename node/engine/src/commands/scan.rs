@@ -31,7 +31,11 @@ pub fn slot_of_scan(cursor: &[u8]) -> Option<Slot> {
 /// The SCAN cursor at which a slot begins.
 #[must_use]
 pub fn scan_cursor_of(slot: Slot) -> u64 {
-    u64::from(slot.number()) << PREFIX_BITS
+    cursor_at((slot.number(), 0))
+}
+
+fn cursor_at((slot, hash): (u16, u64)) -> u64 {
+    u64::from(slot) << PREFIX_BITS | hash >> SCAN_SHIFT
 }
 
 impl Engine {
@@ -54,7 +58,7 @@ fn scan_before(txn: &mut Txn<'_>, args: &[&[u8]], end: u16, reply: &mut ReplyBuf
     };
     let has_more = txn.db.slot().is_none_or(|only| only.number() >= end);
     let next = next.or_else(|| (has_more && slot.is_some() && end < SLOT_COUNT).then_some((end, 0)));
-    let next = next.map_or(0, |(slot, hash)| u64::from(slot) << PREFIX_BITS | hash >> SCAN_SHIFT);
+    let next = next.map_or(0, cursor_at);
     reply.array(2);
     reply.bulk(next.to_string().as_bytes());
     reply.array(found.len());

@@ -129,14 +129,8 @@ impl Txn<'_> {
     /// Like [`Engine::prefetch`], for keys whose lanes this execution holds.
     fn prefetch_held(&self, keys: &[Key<'_>]) {
         keys.iter().for_each(|key| self.engine.lanes.prefetch_table(key.slot));
-        let in_lanes: Vec<_> = keys.iter().map(|key| (self.lane(key), key)).collect();
-        let mut step = 0;
-        while in_lanes
-            .iter()
-            .fold(false, |more, (lane, key)| more | lane.prefetch_lookup(key.db, key.slot, key.hash, step))
-        {
-            step += 1;
-        }
+        let mut in_lanes: Vec<_> = keys.iter().map(|key| (self.lane(key), key)).collect();
+        in_steps(&mut in_lanes, |(lane, key), step| lane.prefetch_lookup(key.db, key.slot, key.hash, step));
         let entries = in_lanes.iter().filter_map(|(lane, key)| lane.likely_entry(key.db, key.slot, key.hash));
         entries.for_each(|entry| entry.prefetch(2));
     }
@@ -151,24 +145,10 @@ impl LaneLocks {
         }
     }
 
-    /// Calls `action` with step 0 for all keys, then with step 1 for the keys for which it returned `true`, and so on.
-    /// Reorders the keys.
+    /// Runs [`in_steps`] for the keys whose lanes are free.
     #[inline(always)]
-    fn run_steps<T: Copy>(
-        &self,
-        mut keys: &mut [(KeyLocation, T)],
-        action: impl Fn(&Lane, (KeyLocation, T), u8) -> bool,
-    ) {
-        let mut step = 0;
-        while !keys.is_empty() {
-            let mut left = 0;
-            for at in 0..keys.len() {
-                let has_next = keys.get(at).is_some_and(|key| self.run_step(*key, step, &action));
-                keys.swap(left, at);
-                left += usize::from(has_next);
-            }
-            (keys, step) = (keys.get_mut(..left).or_bug(), step + 1);
-        }
+    fn run_steps<T: Copy>(&self, keys: &mut [(KeyLocation, T)], action: impl Fn(&Lane, (KeyLocation, T), u8) -> bool) {
+        in_steps(keys, |key, step| self.run_step(key, step, &action));
     }
 
     #[inline(always)]
@@ -179,6 +159,22 @@ impl LaneLocks {
         action: impl Fn(&Lane, (KeyLocation, T), u8) -> bool,
     ) -> bool {
         matches!(self.mutexes.get(lane_of(key.0.slot)).map(Mutex::try_lock), Some(Ok(lane)) if action(&lane, key, step))
+    }
+}
+
+/// Calls `action` with step 0 for all keys, then with step 1 for the keys for which it returned `true`, and so on.
+/// Reorders the keys.
+#[inline(always)]
+fn in_steps<T: Copy>(mut keys: &mut [T], action: impl Fn(T, u8) -> bool) {
+    let mut step = 0;
+    while !keys.is_empty() {
+        let mut left = 0;
+        for at in 0..keys.len() {
+            let has_next = keys.get(at).is_some_and(|key| action(*key, step));
+            keys.swap(left, at);
+            left += usize::from(has_next);
+        }
+        (keys, step) = (keys.get_mut(..left).or_bug(), step + 1);
     }
 }
 
