@@ -33,7 +33,7 @@ pub(super) fn send(target: &Target<'_>, column: &Column, round: usize) -> anyhow
     let load = target.load(column);
     let user = target.row.user;
     let stop = StopAfter::Time(target.bench.duration);
-    let nodes: Vec<_> = Node::all(SHARDS).zip(SlotRange::split(SHARDS.into())).collect();
+    let nodes: Vec<_> = Node::all(SHARDS).collect();
     let counts = in_parallel(&nodes, |(node, slots)| {
         let clients = (column.clients + usize::from(node.index)) / usize::from(SHARDS);
         let mut client = Client::connect_to((node.ip(), port).into(), Protocol::Resp, clients, seed(round))?;

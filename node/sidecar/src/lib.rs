@@ -110,7 +110,7 @@ pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
 /// # Errors
 /// An address is in use, or not available.
 pub fn listen_as_nodes(port: u16) -> io::Result<Vec<TcpListener>> {
-    nodes::COUNTS.into_iter().flat_map(Node::all).map(|node| listen((node.ip(), port).into())).collect()
+    nodes::COUNTS.into_iter().flat_map(Node::all).map(|(node, _)| listen((node.ip(), port).into())).collect()
 }
 
 /// Relays the connections of `listeners` until the future is dropped. Open connections outlive it.

@@ -4,6 +4,8 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
+use ringmaster_ring::SlotRange;
+
 /// The numbers of nodes that a client may be shown, apart from one.
 pub const COUNTS: [u8; 14] = [2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 16, 24, 32];
 
@@ -15,8 +17,9 @@ pub struct Node {
 }
 
 impl Node {
-    pub fn all(count: u8) -> impl Iterator<Item = Self> {
-        (0..count).map(move |index| Self { count, index })
+    /// The nodes of that count, with their slots.
+    pub fn all(count: u8) -> impl Iterator<Item = (Self, SlotRange)> {
+        (0..count).map(move |index| Self { count, index }).zip(SlotRange::split(count.into()))
     }
 
     /// The node that has this address.
@@ -40,7 +43,7 @@ mod tests {
     #[test]
     fn only_the_addresses_of_nodes_name_one() {
         assert_eq!(Node { count: 3, index: 0 }.ip().to_string(), "127.0.3.1");
-        assert!(COUNTS.into_iter().flat_map(Node::all).all(|node| Node::at(node.ip()) == Some(node)));
+        assert!(COUNTS.into_iter().flat_map(Node::all).all(|(node, _)| Node::at(node.ip()) == Some(node)));
         for other in ["127.0.0.1", "127.0.1.1", "127.0.3.0", "127.0.3.4", "127.0.13.1", "10.0.3.1", "::1"] {
             assert_eq!(Node::at(other.parse().unwrap()), None, "{other}");
         }

@@ -14,7 +14,7 @@ use crate::support::cluster::Shape;
 
 fn nodes(site: &Site, count: u8) -> Vec<(Client, SlotRange)> {
     let connect = |node: Node| Client::over(TcpStream::connect((node.ip(), site.sidecar.port)).unwrap());
-    Node::all(count).map(connect).zip(SlotRange::split(count.into())).collect()
+    Node::all(count).map(|(node, slots)| (connect(node), slots)).collect()
 }
 
 /// The address and the slots of each node that is shown.

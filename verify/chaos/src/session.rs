@@ -11,7 +11,7 @@ use ringmaster_differential::generate::keys_of;
 use ringmaster_differential::reply::Reply;
 use ringmaster_differential::target::{Command, encode};
 use ringmaster_engine::Protocol;
-use ringmaster_ring::{Ring, Shard, Slot, SlotRange};
+use ringmaster_ring::{Ring, Shard, Slot};
 use ringmaster_sidecar::nodes::Node;
 
 use crate::cluster::{Connection, HANG_TIMEOUT, Topology, localhost, unless_disconnected, wait_for};
@@ -189,8 +189,7 @@ impl<'a> Session<'a> {
             }
             // Scaling leaves these nodes as they are. With one shard, they are those of a cluster that was scaled in.
             let count = u8::try_from(cluster.scenario.shards.max(2))?;
-            let nodes = Node::all(count).zip(SlotRange::split(count.into()));
-            let chosen = nodes.filter(|(_, slots)| is_for_all || slots.contains(self.slot));
+            let chosen = Node::all(count).filter(|(_, slots)| is_for_all || slots.contains(self.slot));
             return Ok(chosen.map(|(node, _)| Some((node.ip(), sidecars.client.port).into())).collect());
         }
         let ring = &self.topology.ring;

@@ -321,8 +321,7 @@ fn transport(
             Transport::Pooled(vec![part(Target::Slot(thread.rings.first_of_mine().unwrap_or(Slot::FIRST)))], Join::ONE)
         }
         Route::AllShards(merge) => {
-            let shards = ring.into_iter().flat_map(|ring| &ring.shards);
-            let targets = shards.filter_map(|(id, shard)| Some(Target::Shard(*id, shard.slots.first()?.first)));
+            let targets = ring.into_iter().flat_map(|ring| Target::shards(ring, |_, _| true));
             Transport::Pooled(targets.map(part).collect(), Join::of(merge, args))
         }
         Route::AllMembers(merge) => members::to_all(thread, ring?, request, merge)?,

@@ -218,7 +218,7 @@ impl<'a> Call<'a> {
         self.thread.config.cluster_mode && !self.session.peer.at_proxy_port && !self.session.peer.is_forwarded
     }
 
-    /// Whether the client sees Redis Cluster: the real shards, or one node at its sidecar.
+    /// Whether the client sees Redis Cluster: the real shards, or the nodes of its sidecar.
     fn sees_cluster(&self) -> bool {
         self.is_cluster_client() || self.session.sidecar_nodes.is_some()
     }

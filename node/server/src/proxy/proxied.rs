@@ -177,6 +177,12 @@ pub(crate) enum Target {
 }
 
 impl Target {
+    /// The shards that own slots and pass the filter.
+    pub(crate) fn shards(ring: &Ring, filter: impl Fn(ShardId, &Shard) -> bool) -> impl Iterator<Item = Self> {
+        let shards = ring.shards.iter().filter(move |(id, shard)| filter(**id, shard));
+        shards.filter_map(|(id, shard)| Some(Self::Shard(*id, shard.slots.first()?.first)))
+    }
+
     /// The member, if the part is for it whatever its role.
     pub(crate) fn member(self) -> Option<Holder> {
         match self {

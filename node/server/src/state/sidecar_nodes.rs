@@ -27,7 +27,7 @@ impl SidecarNodes {
     /// The slots of the node at the client's address. `None` at localhost, which stands for the whole cluster.
     pub(crate) fn slots(self) -> Option<SlotRange> {
         let Node { count, index } = Node::at(self.address.ip())?;
-        SlotRange::split(count.into()).get(usize::from(index)).copied()
+        Node::all(count).nth(index.into()).map(|(_, slots)| slots)
     }
 
     /// The cluster as the client sees it. The nodes' ids are the same at every member.
@@ -37,7 +37,7 @@ impl SidecarNodes {
         let mut ring = Ring { members: BTreeMap::new(), shards: BTreeMap::new(), ..Ring::clone(&real.ring) };
         ring.stable_addresses = Default::default();
         let models = real.ring.members.get(&real.me).zip(real.ring.shards.values().next());
-        for (node, slots) in Node::all(count).zip(SlotRange::split(count.into())) {
+        for (node, slots) in Node::all(count) {
             let Some((member, shard)) = models else { break };
             let id = id_of(node.index);
             let shard_id = ShardId(node.index.into());
@@ -69,7 +69,7 @@ pub(crate) fn best_count(topology: &Topology) -> u8 {
         let home = topology.primary_of(home_of(slots));
         numbers.step_by(SLOT_STEP).filter_map(Slot::new).filter(|slot| topology.primary_of(*slot) == home).count()
     };
-    let score = |count: &u8| SlotRange::split((*count).into()).into_iter().map(direct_slots).sum::<usize>();
+    let score = |count: &u8| Node::all(*count).map(|(_, slots)| direct_slots(slots)).sum::<usize>();
     let counts = std::iter::once(1).chain(COUNTS).rev().filter(|_| topology.ring.has(Feature::SidecarNodes));
     counts.max_by_key(|count| score(count).min(ENOUGH_SLOTS)).unwrap_or(1)
 }

@@ -43,8 +43,7 @@ pub(super) fn transport(session: &Session, request: TxnCommand<'_>, ring: &Ring)
         }
         _ => return None,
     };
-    let shards = ring.shards.iter().filter(|(id, shard)| is_ours(**id, shard));
-    let targets = shards.filter_map(|(id, shard)| Some(Target::Shard(*id, shard.slots.first()?.first)));
+    let targets = Target::shards(ring, is_ours);
     let parts: Vec<Part> = targets.map(|target| Part::new(target, args, is_repeatable(request))).collect();
     Some(if parts.is_empty() { Transport::NoOp(without_shard(request)) } else { Transport::Pooled(parts, join) })
 }

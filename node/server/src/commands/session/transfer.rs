@@ -66,7 +66,7 @@ impl Session {
         state.set_lost_watch(self.ties().is_watching);
         let open = self.transaction.as_deref();
         Some(Snapshot {
-            is_from_proxy_port: self.peer.at_proxy_port && self.sidecar_nodes.is_none(),
+            is_from_proxy_port: self.is_from_proxy_port(),
             state,
             mode: self.reply_mode,
             transaction: open.map(|transaction| transaction.as_requests().wire().to_vec()).unwrap_or_default(),
@@ -74,6 +74,11 @@ impl Session {
             written: self.proxy.written,
             ..Snapshot::default()
         })
+    }
+
+    /// Whether the client sees one server, as at the proxy port, and not the nodes of its sidecar.
+    pub(crate) fn is_from_proxy_port(&self) -> bool {
+        self.peer.at_proxy_port && self.sidecar_nodes.is_none()
     }
 
     pub(crate) fn ties(&self) -> Ties {

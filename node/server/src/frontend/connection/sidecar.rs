@@ -164,7 +164,7 @@ impl Connection {
         // The sidecar sends a node's later connections to the same member, so that move pays at once.
         let is_astray = || !sidecar.has_suggested() && home().is_some_and(|home| !thread.rings.is_mine(home));
         // A member of the previous release would show such a client a cluster at its client port.
-        let is_from_proxy_port = || thread.config.cluster_mode && session.sidecar_nodes.is_none();
+        let is_from_proxy_port = || thread.config.cluster_mode && session.is_from_proxy_port();
         if (sidecar.count_request(len, is_forwarded) || is_forwarded && is_astray())
             && let Some(topology) = thread.rings.newest()
             && (topology.ring.has(Feature::SidecarNodes) || !is_from_proxy_port())
