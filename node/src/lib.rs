@@ -7,6 +7,7 @@ mod compressor;
 mod health;
 mod hit_curves;
 mod http;
+mod indexer;
 mod memory_monitor;
 mod metrics;
 mod options;

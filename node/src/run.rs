@@ -276,6 +276,7 @@ impl Member {
         shared.follow_ring(control.view().subscribe());
         shared.attach(ControlHandle::new(&control, control_runtime.handle().clone()));
         let mut threads = Threads::default();
+        crate::indexer::start(&control)?;
         start_streams(&mut threads, Arc::clone(&control), env, streams, outgoing, Arc::clone(&shared))?;
         start_housekeeper(Arc::downgrade(&control), Arc::clone(&shared), options, lazy_free)?;
         memory_monitor::watch(control.driver(), &shared);

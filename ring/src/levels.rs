@@ -122,6 +122,8 @@ pub enum Feature {
     SessionReports,
     /// A cluster client sees several nodes through its sidecar. A ticket says if it is from the proxy port.
     SidecarNodes,
+    /// JSON documents and search indexes: new record operations.
+    Documents,
 }
 
 impl Feature {
@@ -144,6 +146,7 @@ impl Feature {
             Self::CopyChecks | Self::AdoptedBuckets | Self::Compression => FeatureLevel(14),
             Self::StaleCopies => FeatureLevel(15),
             Self::DeniedCommands
+            | Self::Documents
             | Self::NamedClients
             | Self::FormerSlots
             | Self::ExportSnapshots

@@ -14,6 +14,7 @@
 //! | `A\|B,C\|` | options: `A`, or `B C`, or nothing. Without a seed, the first |
 //! | `~` | a space within an argument |
 //! | `$header`, `$newline`, `$padding` | `#!lua`, a line break, and 190 letters |
+//! | `$object` | `{"x":1}` |
 //! | `$dump` | the server's own reply to `DUMP a` |
 //! | `$script`, `$sha`, `$library` | a script that reads its key, its SHA-1, and the same as the function `read` |
 
@@ -162,6 +163,7 @@ fn expand_word(word: &str, size: usize, dump: &[u8]) -> Vec<u8> {
         _ if !word.contains(['$', '~']) => word.into(),
         _ => {
             let word = word.replace("$header", "#!lua").replace("$newline", "\n").replace("$padding", &letters(190));
+            let word = word.replace("$object", r#"{"x":1}"#);
             let word = word.replace('~', " ").replace("$n", &size.to_string()).replace("$h", &(size / 2).to_string());
             if word.contains("$v") { word.replace("$v", &letters(size)) } else { word }.into()
         }
@@ -186,9 +188,14 @@ mod tests {
     use super::*;
 
     /// The data commands without a row, and why.
-    const EXCLUDED: [(&str, &str); 4] = [
+    const EXCLUDED: [(&str, &str); 9] = [
         ("clusterscan", "is SCAN over the slots of a cluster, and the sweep runs without cluster mode"),
         ("flushtag", "frees its keys later, so no request has a steady state; see docs/benchmarks/features.md"),
+        ("ft._list", "uses no data"),
+        ("ft.create", "leaves its work to another thread; see bench/search"),
+        ("ft.dropindex", "leaves its work to another thread"),
+        ("ft.info", "uses no data"),
+        ("ft.search", "is measured by bench/search"),
         ("lolwut", "uses no data"),
         ("restore-asking", "is RESTORE under another name"),
     ];

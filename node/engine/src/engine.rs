@@ -25,6 +25,8 @@ mod functions;
 mod hints;
 mod hit_curves;
 mod import;
+mod index_definitions;
+mod indexing;
 mod inspect;
 #[cfg(debug_assertions)]
 mod invariants;
@@ -64,7 +66,7 @@ use ringmaster_ring::{DATABASES, Database, Feature, FeatureLevel, Seq, Slot};
 
 use crate::commands::CommandError;
 use crate::invariant::OrBug;
-use crate::keyspace::{Garbage, Key, LANE_COUNT, Lane, LaneShared, Seed, is_bucket, lane_of};
+use crate::keyspace::{Garbage, IndexesShared, Key, LANE_COUNT, Lane, LaneShared, Seed, is_bucket, lane_of};
 use crate::libraries::Libraries;
 use crate::log::ShardLog;
 use crate::permit::{Access, Permit};
@@ -89,6 +91,8 @@ pub use fetch::{ColdStore, Fetch, Fetches, UnreadableValue};
 pub use follow::{FollowError, FollowPiece, FollowSteps, SourcePosition, SourceProgress, SourceState};
 pub use hit_curves::HitCurves;
 pub use import::Imports;
+pub use index_definitions::IndexRights;
+pub use indexing::{Indexes, NextStep};
 pub use inspect::Fingerprint;
 pub(crate) use lane_locks::LaneGuard;
 pub use lane_locks::LaneLocks;
@@ -144,24 +148,26 @@ pub struct Ctx<'a> {
     /// Called while the lanes are held, before any change. If it returns `false`, nothing is executed and no reply is
     /// written.
     pub permit: Permit<'a>,
-    /// With a disk tier, a request that must wait for the disk returns `NotPermitted`, and `fetches` wakes its client
-    /// when it should be retried. With `None`, the execution blocks on the disk.
+    /// A request that must wait for the disk tier or the indexer returns `NotPermitted`, and `fetches` wakes its client
+    /// when it should be retried. With `None`, the execution blocks instead.
     pub fetches: Option<&'a Fetches>,
     /// Set for a request that must run at most once, although a sidecar may offer it again.
     pub named: Option<&'a Named>,
+    /// Set for a restricted user's request that may use a search index.
+    pub rights: Option<&'a dyn IndexRights>,
 }
 
 impl<'a> Ctx<'a> {
     /// A context whose reads count as a use, and that blocks on the disk.
     #[must_use]
     pub fn new(now: UnixMs, db: Database, permit: Permit<'a>) -> Self {
-        Self { now, db, touches: true, permit, fetches: None, named: None }
+        Self { now, db, touches: true, permit, fetches: None, named: None, rights: None }
     }
 }
 
 impl fmt::Debug for Ctx<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { now, db, touches, permit: _, fetches: _, named: _ } = self;
+        let Self { now, db, touches, permit: _, fetches: _, named: _, rights: _ } = self;
         f.debug_struct("Ctx").field("now", now).field("db", db).field("touches", touches).finish_non_exhaustive()
     }
 }
@@ -226,6 +232,7 @@ pub struct Engine {
     pub lost_keys: LostKeys,
     pub script_caches: ScriptCaches,
     pub libraries: Libraries,
+    pub indexes: Indexes,
     /// How many databases clients may select. Only a standalone server can have fewer than [`DATABASES`].
     pub database_count: AtomicU8,
     pub receipts: Receipts,
@@ -284,6 +291,7 @@ impl Engine {
             lost_keys: LostKeys::default(),
             script_caches: ScriptCaches::default(),
             libraries: Libraries::default(),
+            indexes: Indexes::new(IndexesShared { tallies: Arc::clone(&shared.tallies), ..IndexesShared::default() }),
             database_count: AtomicU8::new(DATABASES),
             receipts: Receipts::default(),
             compression: Compression::default(),
@@ -563,6 +571,7 @@ impl Engine {
             Ok(())
         });
         let load = |()| {
+            txn.await_indexes(queued)?;
             if self.tier.is_attached() { txn.load_for_transaction(queued, writes) } else { Ok(ColdStubs::default()) }
         };
         let stubs = match room.and_then(load) {
@@ -660,6 +669,12 @@ impl Engine {
 }
 
 impl Txn<'_> {
+    /// Refuses a write whose record an older replica could not read.
+    pub(crate) fn check_feature(&self, feature: Feature) -> Result<(), CommandError> {
+        let refusal = CommandError::Other("ERR this command is available once all members have been upgraded");
+        self.engine.has_feature(feature).then_some(()).ok_or(refusal)
+    }
+
     /// Asks the gate for permission to run a command in the held lanes.
     #[inline(always)]
     fn request_access_for(&mut self, spec: &CommandSpec) -> bool {

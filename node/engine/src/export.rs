@@ -18,7 +18,7 @@ use crate::dictionary::Compressed;
 use crate::engine::{Engine, Fetches, LaneGuard};
 use crate::keyspace::{
     ColdValue, Entry, Eviction, Extension, Key, Kind, LANE_COUNT, Lane, LaneShared, Preimage, Preimages, Reader,
-    Tokens, ValueRef, describe_cold, lane_of, with_value,
+    Tokens, ValueRef, describe_cold, home_of, lane_of, with_value,
 };
 use crate::rdb::write::{self, Offset, Piece};
 pub use crate::rdb::{RdbFile, RdbVersion};
@@ -95,6 +95,10 @@ impl Engine {
             export.fix_instant(&slots)?;
         } else if request.bucket.is_none() {
             export.summary.libraries = self.libraries.all().iter().map(|library| library.as_ref().into()).collect();
+        }
+        let indexes = self.indexes.current().into_iter().filter(|index| index.db.bucket() == request.bucket);
+        for index in indexes.filter(|index| request.slots.iter().any(|it| it.contains(home_of(index.db)))) {
+            export.summary.record_loss(Loss::SearchIndex, &index.name);
         }
         for slot in slots {
             let mut next = Some(0);
@@ -192,7 +196,11 @@ impl<'a> Export<'a> {
             // Compact values expand when they are encoded.
             let expanded_bytes = entry.expanded_bytes() + entry.compressed().map_or(0, Compressed::len);
             bytes += expanded_bytes + entry.cold().map_or(0, |cold| cold.locator().len as usize);
-            let copied_bytes_max = if value.kind() == Kind::String { COPIED_STRING_BYTES_MAX } else { LARGE_KEY_BYTES };
+            let copied_bytes_max = if matches!(value.kind(), Kind::String | Kind::Json) {
+                COPIED_STRING_BYTES_MAX
+            } else {
+                LARGE_KEY_BYTES
+            };
             if entry.cold().is_none() && expanded_bytes <= LARGE_KEY_BYTES {
                 self.write_piece(entry, value, Piece::whole(version))?;
             } else if entry.bytes() <= copied_bytes_max {

@@ -17,6 +17,7 @@ mod extension;
 mod garbage;
 mod hash;
 mod hints;
+mod indexes;
 #[cfg(debug_assertions)]
 mod invariants;
 mod key_counts;
@@ -60,6 +61,7 @@ pub use extension::{Tag, tag_of};
 pub(crate) use garbage::Garbage;
 pub(crate) use hash::{Rng, Seed, sip};
 pub use hints::HintCursor;
+pub(crate) use indexes::{IndexStatus, IndexesShared, SearchIndex, home_of};
 pub(crate) use key_counts::{KeyCounts, PublishedCounts};
 pub(crate) use lane::{Lane, LaneShared, SlotTable};
 pub(crate) use layout::{CandidateSlots, LANE_COUNT, SLOTS_PER_LANE, index_in_lane, lane_of, lanes_of, slot_at};

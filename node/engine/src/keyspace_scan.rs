@@ -51,7 +51,7 @@ pub use self::resend::Resend;
 pub use self::scan::{Scan, ScanScope, ScanStep};
 use crate::engine::{Engine, UnreadableValue};
 use crate::keyspace::{
-    DataType, Entry, Key, Lane, ScanPosition, Seed, ValueRef, ValueScan, lane_of, prefetch_bytes, with_value,
+    DataType, Entry, Key, Lane, ScanPosition, Seed, ValueRef, ValueScan, home_of, lane_of, prefetch_bytes, with_value,
 };
 use crate::log::{Batch, Trimmed};
 use crate::record::{BadRecord, Effect, Import, RecordWriter};
@@ -306,7 +306,7 @@ impl Engine {
             let Some(lane) = self.lanes.try_lock(lane_of(cursor.slot)).filter(|lane| lane.changed_seq() <= at) else {
                 return cursor;
             };
-            if lane.len() > 0
+            if (lane.len() > 0 || lane.all_indexes().next().is_some())
                 && let Some(stopped) = chunk.add_slot(&lane, &cursor)
             {
                 return stopped;
@@ -369,9 +369,12 @@ impl Chunk {
         imports.iter().for_each(|import| self.writer.push(&Effect::Import(*import)));
     }
 
-    /// Writes the entries of one slot from the cursor on. Returns the cursor at which it stopped, if the chunk is full
-    /// before the slot ends.
+    /// Writes the search indexes and the entries of one slot, from the cursor on. Returns the cursor at which it stopped,
+    /// if the chunk is full before the slot ends.
     fn add_slot(&mut self, lane: &Lane, from: &Cursor) -> Option<Cursor> {
+        for index in lane.all_indexes().filter(|index| from.position == 0 && home_of(index.db) == from.slot) {
+            self.writer.push(&Effect::Index { db: index.db, name: &index.name, definition: &index.definition });
+        }
         let entries = lane.in_hash_order(from.slot, from.position);
         let mut entries = entries.filter(|(_, entry)| !lane.is_flushed(entry)).peekable();
         if self.entries == 0 && entries.peek().is_some() {

@@ -59,6 +59,7 @@ pub use engine::{CheckCursor, Comparison, Probe};
 pub use engine::{ColdStore, Fetch, Fetches, OffloadBatch, ReadAhead, TierConfig, TierCounts, UnreadableValue};
 pub use engine::{Compression, Compressor};
 pub use engine::{FollowError, FollowPiece, FollowSteps, SourcePosition, SourceProgress, SourceState};
+pub use engine::{IndexRights, Indexes, NextStep};
 #[cfg(debug_assertions)]
 pub use invariant::BrokenInvariant;
 pub use keyspace::{

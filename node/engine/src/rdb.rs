@@ -6,8 +6,8 @@
 //! ```
 //! Each type is written in its plainest form, which every version since Redis 5 reads, under the lowest version number
 //! that supports that form. The reader accepts every form that Redis up to 8.8 and Valkey up to 9.1 write: plain,
-//! ziplists, zipmaps, intsets, listpacks, quicklists, streams, expiring fields and compressed strings. Arrays and
-//! module values can only be skipped.
+//! ziplists, zipmaps, intsets, listpacks, quicklists, streams, expiring fields, compressed strings and JSON documents.
+//! Arrays and the values of other modules can only be skipped.
 //!
 //! Source: the format is documented by its code alone (`rdb.c`, `listpack.c`, `ziplist.c`, `t_stream.c`).
 
@@ -140,7 +140,7 @@ pub(crate) fn restore(
         _ if read.is_some() && !is_empty && input.offset() == len => Ok(()),
         Fault::TooLong => Err(BadPayload::TooLong),
         Fault::TooLarge => Err(BadPayload::TooLarge),
-        Fault::Format | Fault::Truncated | Fault::Io(_) => Err(BadPayload::Format),
+        Fault::Format | Fault::Truncated | Fault::Io(_) | Fault::Foreign(_) => Err(BadPayload::Format),
     }
 }
 
@@ -206,7 +206,7 @@ fn payload_kind(input: &mut Input<'_>) -> Option<u8> {
 /// The type bytes that this module handles itself. Each collection lists its own in [`RdbType::RDB_KINDS`].
 pub(crate) mod kind {
     pub(crate) const STRING: u8 = 0;
-    pub(super) const MODULE_2: u8 = 7;
+    pub(crate) const MODULE_2: u8 = 7;
     /// The types after this one exist only in Redis.
     pub(super) const LAST_OF_VALKEY: u8 = 22;
     pub(super) const ARRAY: u8 = 28;

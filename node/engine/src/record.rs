@@ -133,6 +133,12 @@ pub(crate) enum Change<'a> {
         count: u64,
     },
     Stream(StreamChange<'a>),
+    /// Replaces `removed` bytes of a JSON document's text. An absent key begins empty. Exists since level 16.
+    Json {
+        offset: u64,
+        removed: u64,
+        text: &'a [u8],
+    },
 }
 
 impl<'a> Change<'a> {
@@ -247,6 +253,13 @@ pub(crate) enum Effect<'a> {
     },
     /// It changes no data. Exists since level 16.
     Receipts(ReceiptChange<'a>),
+    /// Defines a search index, or drops it if `definition` is empty. That is the arguments of FT.CREATE after the name,
+    /// each as `bytes`. Exists since level 16.
+    Index {
+        db: Database,
+        name: &'a [u8],
+        definition: &'a [u8],
+    },
 }
 
 /// The bytes are not a valid record, or do not match the data that they should change. The replica has diverged: it
@@ -316,6 +329,9 @@ mod op {
     pub(super) const RECOMPRESS: u8 = 30;
     pub(super) const ADD_DICTIONARY: u8 = 31;
     pub(super) const DROP_DICTIONARY: u8 = 32;
+    /// These two exist since level 16. The key of `INDEX` is the name of the index.
+    pub(super) const JSON: u8 = 33;
+    pub(super) const INDEX: u8 = 34;
     pub(super) const SCRIPT: u8 = 64;
     pub(super) const PINNED_SCRIPT: u8 = 65;
     pub(super) const FLUSH_SCRIPTS: u8 = 66;
@@ -441,6 +457,7 @@ impl<'a> Effects<'a> {
         let rest = &mut self.rest;
         Ok(match tagged & !SAME_KEY {
             op::USAGE => Effect::Usage { db, key, hint: read_hint(rest).ok_or(BadRecord::Short)? },
+            op::INDEX => Effect::Index { db, name: key, definition: take_bytes(rest).ok_or(BadRecord::Short)? },
             op @ (op::RENAME | op::COPY) => {
                 let from = take_database(rest).zip(take_bytes(rest)).ok_or(BadRecord::Short)?;
                 Effect::Transfer(Transfer { from, to: (db, key), is_copy: op == op::COPY })
@@ -531,6 +548,9 @@ fn read_change<'a>(op: u8, rest: &mut &'a [u8]) -> Result<Option<Change<'a>>, Ba
             }
             op::MARK => Change::Mark { marks: Extension::read(take_bytes(rest)?)?.marks },
             op::SPLICE => Change::Splice { offset: take_varint(rest)?, bytes: take_bytes(rest)? },
+            op::JSON => {
+                Change::Json { offset: take_varint(rest)?, removed: take_varint(rest)?, text: take_bytes(rest)? }
+            }
             op::DEL => Change::Del,
             op::EXPIRE => Change::Expire { at: Some(UnixMs(take_varint(rest)?)) },
             op::PERSIST => Change::Expire { at: None },

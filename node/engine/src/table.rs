@@ -174,10 +174,12 @@ pub enum Group {
     HyperLogLog,
     Bitmap,
     Bloom,
+    Json,
     List,
     Memcached,
     PubSub,
     Scripting,
+    Search,
     Server,
     Set,
     SortedSet,
@@ -423,10 +425,12 @@ impl Group {
             Self::HyperLogLog => "hyperloglog",
             Self::Bitmap => "bitmap",
             Self::Bloom => "bloom",
+            Self::Json => "json",
             Self::List => "list",
             Self::Memcached => "memcached",
             Self::PubSub => "pubsub",
             Self::Scripting => "scripting",
+            Self::Search => "search",
             Self::Server => "server",
             Self::Set => "set",
             Self::SortedSet => "sorted-set",
@@ -449,9 +453,11 @@ impl Group {
             | Self::Geo
             | Self::Hash
             | Self::HyperLogLog
+            | Self::Json
             | Self::List
             | Self::PubSub
             | Self::Scripting
+            | Self::Search
             | Self::Set
             | Self::Stream
             | Self::String => Some(self.name()),

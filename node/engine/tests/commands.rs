@@ -10,7 +10,8 @@ use ringmaster_ring::Database;
 
 /// If `is_cold`, all eligible values are moved to a disk tier before each command.
 fn run_transcript(name: &str, script: &str, is_cold: bool) {
-    let engine = engine();
+    let cluster_mode = name != "search.txt";
+    let engine = Engine::new(EngineConfig { hash_seed: [1, 2], cluster_mode, ..EngineConfig::default() });
     let mut now = NOW;
     let mut failures = Vec::new();
     let mut lines = script.lines().enumerate().filter(|(_, line)| !line.trim().is_empty() && !line.starts_with('#'));
@@ -57,6 +58,8 @@ transcripts! {
     bits_reply_as_redis_does: "bits.txt",
     hyperloglogs_reply_as_redis_does: "hyperloglogs.txt",
     bloom_filters_reply_as_documented: "bloom_filters.txt",
+    json_commands_reply_as_redis_does: "json.txt",
+    searches_reply_as_redis_does: "search.txt",
     streams_reply_as_redis_does: "streams.txt",
     stream_groups_reply_as_redis_does: "stream_groups.txt",
     dumps_reply_as_redis_does: "dumps.txt",

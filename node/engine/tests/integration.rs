@@ -40,6 +40,7 @@ mod receipts;
 mod refills;
 mod restores;
 mod scripts;
+mod searches;
 mod short_records;
 mod stream;
 mod tags;

@@ -1,7 +1,7 @@
 //! Translates a replicated command into actions for our shards. Most commands pass unchanged; some are dropped, split
 //! or rejected.
 
-use ringmaster_engine::{CommandSpec, LibraryChange, lookup, matches_glob, parse_int, read_libraries};
+use ringmaster_engine::{CommandSpec, Group, LibraryChange, lookup, matches_glob, parse_int, read_libraries};
 use ringmaster_ring::{DATABASES, Database, Slot, SlotRange};
 
 use crate::{COMMAND_FAILED, NEEDS_ONE_SERVER, ReplayError, compile};
@@ -44,8 +44,8 @@ impl Rewriter {
             // PFCOUNT is replicated only because it updates its cached count.
             (b"ping" | b"replconf" | b"publish" | b"spublish" | b"script" | b"cluster" | b"pfcount", _) => None,
             // Module commands contain a dot. A module's values differ from ours, even if Ringmaster has the same
-            // commands.
-            (name, _) => match lookup(name).filter(|_| !name.contains(&b'.')) {
+            // commands. Only JSON documents are the same.
+            (name, _) => match lookup(name).filter(|spec| !name.contains(&b'.') || spec.group == Group::Json) {
                 Some(spec) => return self.data_command(spec, db, args),
                 None if rest.first().is_some_and(|key| self.skips(key)) => None,
                 None if name.contains(&b'.') => {
@@ -108,6 +108,7 @@ fn split<'a>(name: &str, args: &[&'a [u8]], keys: usize) -> Option<Vec<Vec<&'a [
     let (part, width, rest): (&[u8], _, _) = match name {
         "del" | "unlink" => (b"UNLINK", 1, args.get(1..)?),
         "mset" | "msetnx" => (b"SET", 2, args.get(1..)?),
+        "json.mset" => (b"JSON.SET", 3, args.get(1..)?),
         "msetex" => (b"SET", 2, args.get(2..)?),
         _ => return None,
     };

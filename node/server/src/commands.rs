@@ -15,6 +15,7 @@ mod pausing;
 pub(crate) mod pending;
 pub(crate) mod proxying;
 pub(crate) mod rate_limit;
+mod searching;
 pub(crate) mod sentinel;
 pub(crate) mod session;
 pub(crate) mod temp_forwarding;

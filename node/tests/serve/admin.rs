@@ -468,7 +468,10 @@ fn commands_for_what_the_operator_or_ring_manages_are_refused_with_a_reason() {
     }
     assert_eq!(client.ask("BGSAVE nonsense"), "-ERR syntax error");
     assert!(client.ask("MODULE LOAD /x.so").starts_with("-ERR members load no modules"));
-    assert_eq!(client.ask("MODULE LIST"), "[]");
+    assert_eq!(
+        client.ask("MODULE LIST"),
+        "[[name ReJSON ver 80000 path  args []] [name search ver 80000 path  args []]]"
+    );
     assert!(client.ask("LASTSAVE").parse::<u64>().unwrap() > 1_700_000_000);
     assert!(client.ask("CLUSTER FAILOVER").starts_with("-ERR the ring decides"));
 }

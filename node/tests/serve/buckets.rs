@@ -68,7 +68,7 @@ const PERMITTED_WITHOUT_KEYS: &str = "asking auth client|caching client|capa cli
     cluster|info cluster|keyslot cluster|myid cluster|myshardid cluster|nodes cluster|replicas cluster|shards \
     cluster|slaves cluster|slots clusterscan command|count command|docs command|getkeys command|getkeysandflags command|help command|info command|list config|get config|set dbsize discard echo \
     eval eval_ro evalsha evalsha_ro \
-    exec flushall flushdb flushtag hello info keys multi ping psubscribe publish \
+    exec flushall flushdb flushtag ft._list ft.create ft.dropindex ft.info ft.search hello info keys module|list multi ping psubscribe publish \
     pubsub|channels pubsub|help pubsub|numpat pubsub|numsub pubsub|shardchannels pubsub|shardnumsub punsubscribe quit randomkey readonly readwrite reset scan \
     script|exists script|flush script|help script|load script|show select \
     spublish ssubscribe subscribe sunsubscribe time unsubscribe unwatch wait waitaof watch";

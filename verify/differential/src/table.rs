@@ -27,8 +27,9 @@ const NOT_IN_VALKEY: [&str; 7] = ["flushtag", "delex", "digest", "increx", "xack
 /// Returns one line per difference.
 pub fn differences(theirs: &mut dyn Target) -> anyhow::Result<Vec<String>> {
     let commands = || commands().filter(|spec| !NOT_IN_VALKEY.contains(&spec.name));
-    // Valkey has Bloom filters only with a module, and has no memcached commands.
-    let shared = commands().filter(|spec| !matches!(spec.group, Group::Bloom | Group::Memcached));
+    // Valkey has Bloom filters, JSON and search only with modules, and has no memcached commands.
+    let shared =
+        commands().filter(|spec| !matches!(spec.group, Group::Bloom | Group::Json | Group::Memcached | Group::Search));
     let names: Vec<&str> = shared.map(|spec| spec.name).collect();
     let request: Command = ["COMMAND", "INFO"].iter().chain(&names).map(|word| word.as_bytes().to_vec()).collect();
     let theirs = theirs.call_all(&[request])?;

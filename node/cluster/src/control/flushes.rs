@@ -39,14 +39,7 @@ impl<E: Env> Driver<E> {
             return None;
         }
         let permit = |_| self.serves_in(*epoch);
-        let ctx = Ctx {
-            now: UnixMs(self.env().wall_ms()),
-            db: Database::ZERO,
-            touches: false,
-            permit: &permit,
-            fetches: None,
-            named: None,
-        };
+        let ctx = Ctx { touches: false, ..Ctx::new(UnixMs(self.env().wall_ms()), Database::ZERO, &permit) };
         match self.engine().flush_slots(slots, *db, &ctx) {
             ExecOutcome::Replied { after, .. } => {
                 flushed_for.insert(from, *number);

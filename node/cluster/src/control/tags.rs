@@ -101,7 +101,8 @@ impl<E: Env> Control<E> {
         let now = UnixMs(self.env.wall_ms());
         let (sender, receiver) = oneshot::channel();
         self.env.spawn_blocking(move || {
-            let ctx = Ctx { now, db, touches: false, permit: &|_| driver.serves_in(epoch), fetches: None, named: None };
+            let serves = |_| driver.serves_in(epoch);
+            let ctx = Ctx { touches: false, ..Ctx::new(now, db, &serves) };
             let executed = driver.engine().flush_tag(&slots, tag, &ctx);
             drop(permit);
             // The requester may have disconnected.

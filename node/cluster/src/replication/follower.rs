@@ -25,6 +25,7 @@ use crate::peer::{Identity, Purpose, write_frame};
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(50);
 /// How often a replica that is out of memory checks whether it can continue.
 const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(10);
+const INDEX_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// The size of the read buffer. A frame and its records take one system call if they fit. Most of a longer payload
 /// bypasses the buffer, and is not copied.
 const READ_BYTES: usize = 16 << 10;
@@ -161,6 +162,10 @@ impl<E: Env> Session<E> {
             self.driver.add_synced_bytes(payload.len());
             await_tier(driver).await;
             self.await_memory().await;
+            // A copy is in sync only once it can search.
+            while driver.engine().indexes.are_behind() {
+                driver.env().sleep(INDEX_POLL_INTERVAL).await;
+            }
             match frame {
                 PrimaryFrame::Walk { .. } => {
                     driver.engine().set_now(self.wall());

@@ -21,6 +21,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(60);
 const READ_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// How often the loader checks whether the disk tier has freed memory.
 const TIER_POLL_INTERVAL: Duration = Duration::from_millis(1);
+const INDEX_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Loads the files, lists this process in their manifest, and reports their contents to the replica core. After an
 /// in-process restart, `in_memory` describes the engine's data. Returns `None` if the process shuts down meanwhile.
@@ -45,6 +46,11 @@ pub(super) fn load(
             return Some(LogWriter::new(host, volumes, FileState::Unusable, report));
         }
     };
+    // A copy is in sync only once it can search.
+    while in_memory.is_none() && host.engine().indexes.are_behind() {
+        host.duty()?;
+        host.pause(INDEX_POLL_INTERVAL);
+    }
     let held = in_memory.unwrap_or_else(|| found.held().clone());
     let position = found.position();
     let written_ms = found.written_ms();

@@ -1,5 +1,7 @@
 //! DUMP and RESTORE: convert a key's value to and from the serialized format that other servers and tools use.
 
+use ringmaster_ring::Feature;
+
 use super::options::{int, is};
 use super::{CommandError, CommandResult};
 use crate::engine::Txn;
@@ -75,17 +77,22 @@ pub(crate) fn restore(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -
     // Decode the whole payload before changing anything.
     let mut decoded = RecordWriter::default();
     let mut elements = 0;
+    let mut is_json = false;
     let (bytes_max, too_large) = txn.result_bytes_max();
     let mut push_change = |change: Change<'_>| {
         if decoded.len() <= bytes_max {
             decoded.push(&Effect::Keyed { db: key.db, key: key.bytes, change });
             elements += 1;
+            is_json = matches!(change, Change::Json { .. });
         }
     };
     match rdb::restore(payload, txn.string_bytes_max(), bytes_max, &mut push_change) {
         Ok(()) if decoded.len() <= bytes_max => {}
         Ok(()) | Err(BadPayload::TooLarge) => return Err(too_large),
         Err(error) => return Err(CommandError::Formatted(error.to_string())),
+    }
+    if is_json {
+        txn.check_feature(Feature::Documents)?;
     }
     txn.reserve_result(elements, decoded.len())?;
     let now = txn.now;

@@ -230,15 +230,17 @@ impl Engine {
         })
     }
 
-    /// Removes a deleted bucket's keys from the shard's slots. Primaries only. `permit` is called while all lanes are
-    /// held.
+    /// Removes a deleted bucket's keys and indexes from the shard's slots. Primaries only. `permit` is called while all
+    /// lanes are held.
     pub fn empty_bucket(&self, bucket: u8, now: UnixMs, permit: Permit<'_>) {
         if !permit(Access::Write) {
             return;
         }
         // The ring no longer records the bucket's placement, so try both.
         let firsts = [BucketPlacement::Spread, BucketPlacement::OneShard].map(|it| Database::of_bucket(bucket, it));
-        let Some(db) = firsts.into_iter().flat_map(Database::siblings).find(|db| self.dbsize(*db) > 0) else { return };
+        let with_keys = firsts.into_iter().flat_map(Database::siblings).find(|db| self.dbsize(*db) > 0);
+        let with_index = || self.indexes.current().iter().map(|index| index.db).find(|db| db.bucket() == Some(bucket));
+        let Some(db) = with_keys.or_else(with_index) else { return };
         if let Ok(mut txn) = self.begin_unless_busy(Lanes::all(), &Ctx { touches: false, ..Ctx::new(now, db, permit) })
             && txn.request_access(Access::Write)
         {
@@ -348,7 +350,7 @@ impl Engine {
 
     /// Allows writes until the bucket holds twice its memory share: other threads write at the same time, and each
     /// write may be as large as the share.
-    fn check_overshoot(&self, db: Database) -> Result<(), CommandError> {
+    pub(super) fn check_overshoot(&self, db: Database) -> Result<(), CommandError> {
         let tolerated = self.effective_share(db).saturating_mul(2);
         if self.shared.tallies.bytes(db) > tolerated { Err(CommandError::BucketFull) } else { Ok(()) }
     }

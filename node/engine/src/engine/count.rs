@@ -133,10 +133,10 @@ impl Engine {
         Ok(entries.take(count).map(|entry| entry.key().to_vec()).collect())
     }
 
-    /// An estimate of the memory that the data and the scripts take, in bytes.
+    /// An estimate of the memory that the data, its indexes and the scripts take, in bytes.
     pub fn used_bytes(&self) -> u64 {
         let others = [self.script_caches.bytes(), self.libraries.bytes(), self.compression.dictionary_bytes()];
-        others.into_iter().fold(self.lanes.used_bytes(), u64::saturating_add)
+        others.into_iter().fold(self.lanes.used_bytes() + self.indexes.bytes(), u64::saturating_add)
     }
 
     fn slot_if_owned(&self, slot: Slot) -> LaneSlots {

@@ -17,6 +17,7 @@ const EVICTIONS_PER_WRITE_MAX: usize = 16;
 /// The most keys that one write evicts while memory is far over the limit. Background eviction removes the rest, and
 /// writes are refused meanwhile.
 const URGENT_EVICTIONS_MAX: usize = 20_000;
+const INDEX_SLACK_DIVISOR: u64 = 16;
 
 impl Engine {
     /// Evicts at most `budget` keys while memory is over its limit, and logs the deletions. Primaries only. Returns how
@@ -101,6 +102,16 @@ impl Engine {
         }
         self.limits.check_container_memory()?;
         if self.is_over_limit() { self.check_memory_limit(self.limits.tolerated_bytes()) } else { Ok(()) }
+    }
+
+    /// Whether a search index may take another document. It gets more room than writes do, because a write is admitted
+    /// on an estimate of what its indexes will add.
+    pub(super) fn has_room_for_indexes(&self, db: Database) -> bool {
+        let limit = self.limits.maxmemory_bytes();
+        let used = self.used_bytes().saturating_sub(self.compression.uncounted_bytes());
+        (limit == 0 || used <= self.limits.tolerated_bytes().saturating_add(limit / INDEX_SLACK_DIVISOR))
+            && self.limits.check_container_memory().is_ok()
+            && (!is_bucket(db) || self.effective_share(db) == 0 || self.check_overshoot(db).is_ok())
     }
 
     fn check_memory_limit(&self, tolerated_bytes: u64) -> Result<(), CommandError> {

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::indexing::Job;
 use crate::keyspace::Locator;
 
 /// The engine's interface to the disk tier. Both methods are called while lanes are held: they must neither block nor
@@ -72,7 +73,8 @@ impl Drop for Fetch {
     }
 }
 
-/// The cold values that one client, replication stream or keyspace scan has requested. Clones share the same state.
+/// The cold values that one client, replication stream or keyspace scan has requested, and the search for which a
+/// client waits. Clones share the same state.
 #[derive(Clone, Default)]
 pub struct Fetches(Arc<FetchGroup>);
 
@@ -89,6 +91,7 @@ struct State {
     values: BTreeMap<(u64, u32), Option<Result<Bytes, UnreadableValue>>>,
     pending: usize,
     bytes: usize,
+    job: Option<Arc<Job>>,
     /// If `None`, the requester blocks on `arrived` instead.
     waker: Option<Waker>,
 }
@@ -107,7 +110,7 @@ impl fmt::Debug for Fetches {
 
 impl Fetches {
     /// Creates an empty set of disk reads for a client. `waker` is woken when a request that was deferred for the disk
-    /// tier should be retried.
+    /// tier or the indexer should be retried.
     #[must_use]
     pub fn with_waker(waker: Waker) -> Self {
         let fetches = Self::default();
@@ -115,7 +118,7 @@ impl Fetches {
         fetches
     }
 
-    /// Whether a request was deferred for the disk tier since the last [`clear`](Self::clear).
+    /// Whether a request was deferred for the disk tier or the indexer since the last [`clear`](Self::clear).
     #[must_use]
     pub fn has_waited(&self) -> bool {
         self.0.has_waited.load(Ordering::Relaxed)
@@ -128,6 +131,21 @@ impl Fetches {
             let mut state = self.0.state();
             *state = State { waker: state.waker.take(), ..State::default() };
         }
+    }
+
+    /// Gives up the search of a request that has ended, so that no later request gets its result.
+    #[inline]
+    pub fn end_request(&self) {
+        drop(self.take_job());
+    }
+
+    pub(super) fn take_job(&self) -> Option<Arc<Job>> {
+        self.has_waited().then(|| self.0.state().job.take())?
+    }
+
+    pub(super) fn await_job(&self, job: Arc<Job>) {
+        self.0.state().job = Some(job);
+        self.record_wait();
     }
 
     /// How much memory the values take once they have all arrived.

@@ -22,6 +22,8 @@ impl Txn<'_> {
             (None, Some(own)) => own.siblings().map(Some).collect(),
             _ => vec![db],
         };
+        let is_flushed = |of| flushed.iter().any(|db| db.is_none_or(|db| db == of));
+        self.drop_flushed_indexes(|db, home| is_flushed(db) && engine.slots.is_own(home));
         flushed.iter().flatten().for_each(|db| self.log_flush(*db));
         flushed.iter().for_each(|db| engine.hit_curves.record_flush(*db));
         engine.compression.record_flush(db.or(bucket));
@@ -65,6 +67,7 @@ impl Txn<'_> {
         if self.engine.notifier.is_on() {
             self.unreported.push(&KeyChange::all_keys(db, Cause::Command(self.command)));
         }
+        self.drop_flushed_indexes(|of, home| db.is_none_or(|db| db == of) && ranges.iter().any(|it| it.contains(home)));
         self.engine.hit_curves.record_flush(db);
         self.engine.compression.record_flush(db);
         let now = self.now;

@@ -319,6 +319,9 @@ fn lanes_of_import(import: &Import, contents: &[&[u8]]) -> Result<Vec<usize>, Ba
                     numbers.push(number);
                 }
             }
+            Effect::Index { db, .. } if let Some(slot) = db.slot().filter(|slot| import.slots.contains(*slot)) => {
+                numbers.push(lane_of(slot));
+            }
             Effect::Transfer(transfer) => {
                 let slot = transfer.slot().filter(|slot| import.slots.contains(*slot));
                 numbers.push(lane_of(slot.ok_or(BadRecord::Diverged)?));

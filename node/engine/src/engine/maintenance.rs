@@ -108,6 +108,7 @@ impl Engine {
         let now = self.now();
         let mut garbage = Garbage::default();
         for lane in &mut lanes {
+            lane.drop_indexes(|_| true);
             lane.flush(None, LaneSlots::ALL, now);
             lane.reset_seq(Seq(0));
             lane.imported_seq = Seq(0);

@@ -7,7 +7,7 @@ use ringmaster_ring::{Database, Position, Seq, SlotRange};
 use super::lanes::Lanes;
 use super::work::Growth;
 use super::{Cause, Engine, KeyChange, KeyLocation, LaneGuard, PREFETCH_MAX, SourcePosition, UnreadableValue};
-use crate::keyspace::{Entry, Key, KeyEvent, LANE_COUNT, lane_of};
+use crate::keyspace::{self, Entry, Key, KeyEvent, LANE_COUNT, lane_of};
 use crate::log::{Batch, LONG_RECORD_BYTES};
 use crate::record::{self, BadRecord, CacheChange, Change, Effect, Transfer};
 use crate::slots::{self, LaneSlots};
@@ -212,6 +212,7 @@ impl Engine {
                 Effect::FlushScripts => self.script_caches.apply(None, CacheChange::Flush),
                 Effect::BucketScripts { bucket, change } => self.script_caches.apply(Some(bucket), change),
                 Effect::Libraries { change } => self.libraries.apply(change)?,
+                Effect::Index { db, name, definition } => self.define_index(lanes, (db, name), definition)?,
                 Effect::Usage { db, key, hint } => {
                     let key = locate(db, key);
                     lane_for_key(lanes, &key)?.adopt_usage(&key, hint, now);
@@ -332,6 +333,10 @@ pub(super) fn lanes_of(content: &[u8]) -> Result<Lanes, BadRecord> {
             }
             Effect::FlushSlots { slots, .. } | Effect::FlushTag { slots, .. } | Effect::EmptySlots { slots } => {
                 numbers.extend(slots::lanes_of(&slots));
+                continue;
+            }
+            Effect::Index { db, .. } => {
+                numbers.extend(keyspace::lanes_of(db));
                 continue;
             }
             Effect::Import(_) | Effect::KnownRing(_) | Effect::Receipts(_) => continue,

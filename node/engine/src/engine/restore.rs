@@ -13,7 +13,7 @@ use ringmaster_ring::{Database, Seq, Slot, SlotRange};
 use super::replica::lanes_of;
 use super::{Engine, SourcePosition};
 use crate::dictionary::{DictionaryChange, Owner};
-use crate::keyspace::Tag;
+use crate::keyspace::{Tag, home_of};
 use crate::libraries::Libraries;
 use crate::log::Batch;
 use crate::permit::{Permit, WritePermit};
@@ -96,6 +96,11 @@ impl PieceBuilder {
                     self.writer.push(&Effect::Transfer(Transfer { from: (from_db, from), to: (db, key), is_copy }));
                 }
             }
+            Effect::Index { db, name, definition } => {
+                if let Some(db) = self.select(db, home_of(db)) {
+                    self.writer.push(&Effect::Index { db, name, definition });
+                }
+            }
             // Only a cluster with a single shard swaps databases, so no other snapshot has keys in them.
             Effect::Swap(pair) if pair.iter().any(|db| self.written.contains(db)) => {
                 self.written.extend(pair);
@@ -159,13 +164,16 @@ impl PieceBuilder {
 }
 
 impl Engine {
-    /// Removes all keys, scripts and functions in one record, because an earlier restore may have been interrupted.
+    /// Removes all keys, scripts, functions and indexes in one record, because an earlier restore may have been interrupted.
     /// Returns the same as [`restore`](Self::restore).
     pub fn begin_restore(&self, permit: Permit<'_>) -> Result<Option<Seq>, BadPiece> {
         let mut piece = RecordWriter::default();
         let effects =
             [Effect::Flush { db: None }, Effect::FlushScripts, Effect::Libraries { change: Libraries::FLUSH }];
         effects.iter().for_each(|effect| piece.push(effect));
+        for index in self.indexes.current() {
+            piece.push(&Effect::Index { db: index.db, name: &index.name, definition: &[] });
+        }
         if !self.sources.lock().is_empty() {
             piece.push(&Effect::Source { position: &SourcePosition::invalid().encode() });
         }

@@ -12,6 +12,8 @@ use crate::record::Change;
 #[derive(Debug, Default)]
 pub(super) struct Savepoint {
     pub(super) undo: UndoLog,
+    /// The search indexes that were created or dropped: their names, and their former definitions.
+    pub(super) definitions: Vec<(Database, Box<[u8]>, Box<[u8]>)>,
     record_len: usize,
     unreported_len: usize,
     /// The size of the held lanes' data, the record and the unreported changes.
@@ -41,6 +43,7 @@ impl Txn<'_> {
     pub(super) fn roll_back(&mut self) {
         let (Some(savepoint), now) = (self.savepoint.take(), self.now) else { return };
         savepoint.undo.roll_back(self, now);
+        savepoint.definitions.iter().rev().for_each(|(db, name, former)| self.set_definition((*db, name), former));
         self.unreported.truncate(savepoint.unreported_len);
         if let Some(first) = &mut self.first {
             first.record.truncate(savepoint.record_len);

@@ -11,7 +11,7 @@ use super::lost_keys::Loss;
 use super::observe::Unreported;
 use super::savepoint::Savepoint;
 use super::work::Growth;
-use super::{Cause, Ctx, Engine, Fetches, KeyChange, KeyLocation, LaneBusy, LaneGuard, Named, WaitSpec};
+use super::{Cause, Ctx, Engine, Fetches, IndexRights, KeyChange, KeyLocation, LaneBusy, LaneGuard, Named, WaitSpec};
 use crate::commands::CommandError;
 use crate::keyspace::{
     Entry, Eviction, Key, KeyEvent, Lane, Rng, STRING_BYTES_MAX, Usage, is_bucket, lane_of, lanes_of,
@@ -39,6 +39,7 @@ pub(crate) struct Txn<'e> {
     write_permit: Option<WritePermit>,
     pub(super) fetches: Option<&'e Fetches>,
     pub(super) named: Option<&'e Named>,
+    pub(super) rights: Option<&'e dyn IndexRights>,
     /// A refill token is not in the record, but its reply must not be lost.
     pub(super) has_issued_token: bool,
     /// The slot of all keys that are accessed, if it is known beforehand.
@@ -108,7 +109,7 @@ impl<'e> Txn<'e> {
         others: Vec<LaneGuard<'e>>,
         ctx: &Ctx<'e>,
     ) -> Self {
-        let Ctx { now, db, touches, permit, fetches, named } = *ctx;
+        let Ctx { now, db, touches, permit, fetches, named, rights } = *ctx;
         Self {
             engine,
             now,
@@ -119,6 +120,7 @@ impl<'e> Txn<'e> {
             write_permit: None,
             fetches,
             named,
+            rights,
             has_issued_token: false,
             slot: None,
             first,

@@ -65,6 +65,7 @@ pub enum Loss {
     FieldTtls,
     ConflictingLibrary,
     ValkeyLibrary,
+    SearchIndex,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -144,6 +145,7 @@ impl Summary {
             Loss::Tags => format!("keys that lose their tags: {count}, such as {example}"),
             Loss::MemcachedFlags => format!("keys that lose their memcached flags: {count}, such as {example}"),
             Loss::BloomFilter => format!("Bloom filters that become plain strings: {count}, such as {example}"),
+            Loss::SearchIndex => format!("search indexes that have to be created again: {count}, such as {example}"),
             Loss::FieldTtls => {
                 format!(
                     "hashes that lose their field TTLs, which need valkey-9 or redis-7.4: {count}, such as {example}"
@@ -181,7 +183,7 @@ impl Summary {
         }
     }
 
-    fn record_loss(&mut self, loss: Loss, name: &[u8]) {
+    pub(super) fn record_loss(&mut self, loss: Loss, name: &[u8]) {
         self.affected.entry(loss).or_insert_with(|| Affected { count: 0, example: quote_name(name) }).count += 1;
     }
 }

@@ -35,6 +35,7 @@ pub(crate) struct BucketTallies([Tally; 256]);
 struct Tally {
     keys: AtomicU64,
     bytes: AtomicU64,
+    index_bytes: AtomicU64,
 }
 
 impl Default for BucketTallies {
@@ -48,13 +49,26 @@ impl BucketTallies {
         self.0.get(usize::from(db.account())).map_or(0, |tally| tally.keys.load(Ordering::Relaxed))
     }
 
+    /// The memory of a bucket's keys and search indexes.
     pub(crate) fn bytes(&self, db: Database) -> u64 {
+        let of_indexes = self.0.get(usize::from(db.account())).map_or(0, |it| it.index_bytes.load(Ordering::Relaxed));
+        self.key_bytes(db) + of_indexes
+    }
+
+    pub(super) fn key_bytes(&self, db: Database) -> u64 {
         self.0.get(usize::from(db.account())).map_or(0, |tally| tally.bytes.load(Ordering::Relaxed))
+    }
+
+    /// The sum wraps around, so `difference` may stand for a negative number.
+    pub(super) fn add_index_bytes(&self, db: Database, difference: u64) {
+        if let Some(tally) = self.0.get(usize::from(db.account())) {
+            tally.index_bytes.fetch_add(difference, Ordering::Relaxed);
+        }
     }
 
     /// Adjusts a bucket's totals by the difference between two `(keys, bytes)` pairs.
     pub(super) fn change(&self, db: Database, before: (usize, usize), after: (usize, usize)) {
-        let Some(Tally { keys, bytes }) = self.0.get(usize::from(db.account())) else { return };
+        let Some(Tally { keys, bytes, index_bytes: _ }) = self.0.get(usize::from(db.account())) else { return };
         for (sum, before, after) in [(keys, before.0, after.0), (bytes, before.1, after.1)] {
             if before != after {
                 sum.fetch_add((after as u64).wrapping_sub(before as u64), Ordering::Relaxed);

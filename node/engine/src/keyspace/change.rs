@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use super::value::json;
 use super::{
     Entry, Key, Kind, Lane, STRING_BYTES_MAX, ScanPosition, Seed, StreamChange, StreamPosition, Value, ValueRef,
 };
@@ -98,6 +99,15 @@ impl Lane {
                 || Value::Stream(Box::default()),
                 |stored| match stored {
                     Value::Stream(stream) => stream.apply(&change).ok_or(BadRecord::Diverged),
+                    _ => Err(BadRecord::Diverged),
+                },
+            ),
+            Change::Json { offset, removed, text } => self.update(
+                key,
+                now,
+                || Value::Json(Arc::default()),
+                |stored| match stored {
+                    Value::Json(document) => json::splice(document, offset, removed, text).ok_or(BadRecord::Diverged),
                     _ => Err(BadRecord::Diverged),
                 },
             ),
@@ -257,7 +267,7 @@ impl ScanPosition {
             // The new string may be invalidated by a tag flush before the scan reaches it. Then nothing would replace
             // the elements that the receiver already has, so delete them now.
             Change::PutExtended { .. } | Change::PutCompressed { .. } => return has_begun.then_some(Change::Del),
-            Change::Recompress { .. } => false,
+            Change::Recompress { .. } | Change::Json { .. } => false,
             Change::Put { .. } | Change::Mark { .. } | Change::Splice { .. } | Change::Expire { .. } => false,
         };
         is_behind.then_some(change)
@@ -275,7 +285,7 @@ pub enum KeyEvent {
     Put {
         expires: bool,
     },
-    /// A part of a string was written.
+    /// A part of a string was written, or a JSON document.
     Splice,
     Del,
     Expire,
@@ -305,7 +315,7 @@ impl KeyEvent {
             Change::Put { expires_at, .. }
             | Change::PutExtended { expires_at, .. }
             | Change::PutCompressed { expires_at, .. } => Self::Put { expires: expires_at.is_some() },
-            Change::Splice { .. } => Self::Splice,
+            Change::Splice { .. } | Change::Json { .. } => Self::Splice,
             Change::Del => Self::Del,
             Change::Expire { at: Some(_) } => Self::Expire,
             Change::Expire { at: None } => Self::Persist,

@@ -4,8 +4,8 @@
 //! Each type defines its payload ([`DataType::tier_payload`]).
 //!
 //! A swap does not change the data, so it writes no log record and notifies neither watchers nor blocked clients. Keys
-//! of buckets stay in memory. So do lists and streams, because their blocked clients are served in the middle of
-//! another request.
+//! of buckets and of search indexes stay in memory. So do lists and streams, because their blocked clients are served in
+//! the middle of another request.
 
 use std::num::NonZeroU8;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -290,6 +290,7 @@ impl Entry {
         let mut warm = match (self.cold()?.kind, self.cold()?.dictionary()) {
             (_, Some(dictionary)) => self.with_compressed(Compressed::new(&dictionary, payload).ok()?),
             (Kind::String, None) => self.with_string(payload),
+            (Kind::Json, None) => self.with_value(Value::Json(Arc::new(payload.to_vec()))),
             (kind, None) => self.with_collection(seed, kind, payload)?,
         };
         warm.set_usage(self.usage());
@@ -313,7 +314,7 @@ impl Lane {
     ) -> Option<TierCandidate> {
         let bytes = entry.bytes();
         totals.add(entry, bytes, self.eviction);
-        (is_movable(entry, bytes_min) && !self.is_flushed(entry)).then(|| {
+        (is_movable(entry, bytes_min) && !self.is_flushed(entry) && !self.is_indexed(entry)).then(|| {
             let coldness = entry.usage().coldness(self.eviction.usage_kind(), now, || bytes);
             TierCandidate { slot, hash: entry.hash(self.seed), bytes, coldness }
         })

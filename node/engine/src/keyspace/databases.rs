@@ -44,6 +44,7 @@ impl Lane {
         self.waiting.touch_all(db);
         let is_flushed = |key_db, slot| db.is_none_or(|db| db == key_db) && among.contains(slot);
         self.tokens.void_where(is_flushed);
+        self.rebuild_indexes(|of| db.is_none_or(|db| db == of) && of.slot().is_none_or(|slot| among.contains(slot)));
         self.notify_watchers(|lane, key| match lane.entry(key) {
             Some(entry) if is_flushed(key.db, key.slot) => WatchEffect::of_removal(entry, now),
             _ => WatchEffect::Unaffected,
@@ -71,6 +72,7 @@ impl Lane {
         pair.iter().for_each(|db| self.preserve_all(Some(*db), LaneSlots::ALL, Some(swapped(*db, pair))));
         pair.iter().for_each(|db| self.waiting.touch_all(Some(*db)));
         self.tokens.void_where(|db, _| pair.contains(&db));
+        self.rebuild_indexes(|db| pair.contains(&db));
         self.notify_watchers(|lane, key| {
             let arriving = lane.entry(&Key::new(lane.seed, swapped(key.db, pair), key.bytes));
             match (lane.entry(key), arriving) {

@@ -345,7 +345,7 @@ impl Entry {
     /// The address of the value's own allocation, or else that of the entry if it has at least `bytes_min` bytes.
     pub(super) fn data_address(&self, bytes_min: usize) -> Option<usize> {
         match self.0.value() {
-            Some(Value::Bytes(string)) => Some(string.as_ptr().addr()),
+            Some(Value::Bytes(string) | Value::Json(string)) => Some(string.as_ptr().addr()),
             Some(Value::Compressed(_)) | None => (self.0.len() >= bytes_min).then(|| self.0.as_ptr().addr()),
             Some(value) => Some(value.as_ptr().addr()),
         }

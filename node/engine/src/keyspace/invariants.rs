@@ -46,7 +46,7 @@ impl Lane {
             let db = Database::from_byte(account);
             let tallies = &first.buckets.tallies;
             let actual = by_account.get(&account).copied().unwrap_or_default();
-            recount("a bucket's keys and bytes", (tallies.keys(db), tallies.bytes(db)), actual)?;
+            recount("a bucket's keys and bytes", (tallies.keys(db), tallies.key_bytes(db)), actual)?;
         }
         first.cold.check_tally(lanes)
     }

@@ -15,6 +15,7 @@ use super::extension::Extension;
 use super::garbage::Garbage;
 use super::hash::{Rng, Seed};
 use super::hints::HintQueue;
+use super::indexes::{SearchIndex, Transition};
 use super::key_counts::{KeyCounts, SharedCounts};
 use super::preimages::Reader;
 use super::queues::Ghosts;
@@ -69,7 +70,9 @@ pub(crate) struct Lane {
     pub(super) watches: Watches,
     /// The exports in progress.
     pub(super) readers: Vec<Reader>,
-    /// There may be watches or readers. Nearly always false, so a write checks only this.
+    /// The search indexes that can have keys in this lane.
+    pub(super) indexes: BTreeMap<Database, Vec<Arc<SearchIndex>>>,
+    /// There may be watches, readers or indexes. Usually false, so a write checks only this.
     pub(super) is_observed: bool,
 }
 
@@ -132,6 +135,7 @@ impl Lane {
             deferred: None,
             watches: Watches::default(),
             readers: Vec::new(),
+            indexes: BTreeMap::new(),
             is_observed: false,
         }
     }
@@ -208,6 +212,8 @@ impl Lane {
             true => WatchEffect::Changed,
             false => WatchEffect::Unaffected,
         });
+        self.drop_indexes(|index| index.db.slot().is_some_and(|slot| among.contains(slot)));
+        self.rebuild_indexes(|db| db.slot().is_none());
         self.take_tables(among);
     }
 
@@ -398,6 +404,7 @@ impl Lane {
     /// Inserts an entry under a key that must be absent.
     pub(crate) fn put(&mut self, key: &Key<'_>, mut entry: Entry, now: UnixMs) {
         self.notify_change(key, &Change::Put { value: b"", expires_at: None }, now);
+        self.notify_indexes_of(key, || Some((entry.value().kind(), Transition::ADDED)));
         if !entry.extension().tags.is_empty() {
             // Store the current tag flush counter in the entry, so that earlier tag flushes in its new database or slot
             // do not invalidate it.
@@ -460,12 +467,13 @@ impl Lane {
     #[cold]
     fn notify_observers(&mut self, key: &Key<'_>, change: &Change<'_>, now: UnixMs) {
         self.preserve(key);
+        self.notify_indexes(key, change);
         if !self.watches.is_empty() {
             let taken = self.entry(key).filter(|_| matches!(change, Change::Del));
             let effect = taken.map_or(WatchEffect::Changed, |entry| WatchEffect::of_removal(entry, now));
             self.watches.notify(key, effect);
         }
-        self.is_observed = !self.watches.is_empty() || !self.readers.is_empty();
+        self.is_observed = !self.watches.is_empty() || !self.readers.is_empty() || !self.indexes.is_empty();
     }
 }
 

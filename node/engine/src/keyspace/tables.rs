@@ -62,10 +62,11 @@ impl Lane {
         if among.is_all() { self.len() } else { self.tables(among).map(|table| table.entries.len()).sum() }
     }
 
-    /// The slots of `among` that have a key in any database.
+    /// The slots of `among` that have a key in any database, or the search index of a single-shard bucket.
     pub(crate) fn slots_with_keys(&self, among: LaneSlots) -> LaneSlots {
         let has_keys = |slot_index: &usize| self.len_among(LaneSlots::NONE.with(*slot_index)) > 0;
-        among.indexes().filter(has_keys).fold(LaneSlots::NONE, LaneSlots::with)
+        let homes = self.all_indexes().filter_map(|index| index.db.slot()).filter(|slot| among.contains(*slot));
+        among.indexes().filter(has_keys).chain(homes.map(index_in_lane)).fold(LaneSlots::NONE, LaneSlots::with)
     }
 
     /// The number of keys with an expiry in the slots of `among`.

@@ -120,6 +120,7 @@ impl UndoLog {
             let lane = lanes.lane_for(key);
             match action {
                 Action::Restore(entry) => {
+                    lane.notify_change(key, &Change::Del, now);
                     lane.remove(key);
                     put_back(lane, key, entry, now);
                 }

@@ -7,6 +7,7 @@ mod data_type;
 mod digest;
 mod hashes;
 pub(super) mod item;
+pub(super) mod json;
 mod lists;
 mod parts;
 mod scan;
@@ -24,6 +25,7 @@ pub(super) use data_type::Stored;
 pub(crate) use digest::{Sha1Sum, digest_of};
 pub(crate) use hashes::{ExpiringHash, Hash, HashRef};
 pub(crate) use item::Item;
+pub(crate) use json::JsonRef;
 pub(crate) use lists::{List, ListRef};
 pub(crate) use parts::{ITEM_BYTES, Part, PartDigest, Parts};
 pub use scan::ScanPosition;
@@ -59,6 +61,8 @@ pub(crate) enum Value {
     Set(Box<Set>),
     SortedSet(Box<SortedSet>),
     Stream(Box<Stream>),
+    /// The text of a JSON document.
+    Json(Arc<Vec<u8>>),
     /// A value that is stored in the disk tier.
     Cold(Box<Cold>),
 }
@@ -73,6 +77,7 @@ pub(crate) enum ValueRef<'a> {
     Set(SetRef<'a>),
     SortedSet(SortedSetRef<'a>),
     Stream(&'a Stream),
+    Json(JsonRef<'a>),
     /// Provides only its kind and its digest. The value is loaded before any command that needs more runs: see
     /// `engine::cold_load`.
     Cold(&'a Cold),
@@ -94,6 +99,7 @@ pub(crate) enum Kind {
     Set,
     SortedSet,
     Stream,
+    Json,
 }
 
 /// Evaluates `$body` with `$value` bound to the [`DataType`] in a [`ValueRef`], or `$otherwise` for a cold or a
@@ -107,6 +113,7 @@ macro_rules! with_value {
             $crate::keyspace::ValueRef::Set($value) => $body,
             $crate::keyspace::ValueRef::SortedSet($value) => $body,
             $crate::keyspace::ValueRef::Stream($value) => $body,
+            $crate::keyspace::ValueRef::Json($value) => $body,
             $crate::keyspace::ValueRef::Cold(_) | $crate::keyspace::ValueRef::Compressed(_) => $otherwise,
         }
     };
@@ -122,6 +129,7 @@ macro_rules! with_kind {
             $crate::keyspace::Kind::Set => with_kind!(@ $type = $crate::keyspace::SetRef<'static>, $body),
             $crate::keyspace::Kind::SortedSet => with_kind!(@ $type = $crate::keyspace::SortedSetRef<'static>, $body),
             $crate::keyspace::Kind::Stream => with_kind!(@ $type = &'static $crate::keyspace::Stream, $body),
+            $crate::keyspace::Kind::Json => with_kind!(@ $type = $crate::keyspace::JsonRef<'static>, $body),
         }
     };
     (@ $type:ident = $actual:ty, $body:expr) => {{
@@ -134,7 +142,7 @@ macro_rules! with_kind {
 macro_rules! with_stored {
     ($value:expr, $stored:ident => $body:expr) => {
         match $value {
-            Value::Bytes($stored) => $body,
+            Value::Bytes($stored) | Value::Json($stored) => $body,
             Value::Compressed($stored) => $body,
             Value::Hash($stored) => $body,
             Value::ExpiringHash($stored) => $body,
@@ -150,7 +158,8 @@ macro_rules! with_stored {
 pub(crate) use {with_kind, with_value};
 
 impl Kind {
-    pub(crate) const ALL: [Self; 6] = [Self::String, Self::Hash, Self::List, Self::Set, Self::SortedSet, Self::Stream];
+    pub(crate) const ALL: [Self; 7] =
+        [Self::String, Self::Hash, Self::List, Self::Set, Self::SortedSet, Self::Stream, Self::Json];
 
     pub(crate) fn name(self) -> &'static str {
         with_kind!(self, Type => Type::NAME)
@@ -162,7 +171,7 @@ impl Value {
     /// another step follows.
     pub(crate) fn prefetch(&self, step: u8) -> bool {
         match (self, step) {
-            (Self::Bytes(bytes), 0) => prefetch(&**bytes),
+            (Self::Bytes(bytes) | Self::Json(bytes), 0) => prefetch(&**bytes),
             (Self::Hash(hash), 0) => prefetch(&**hash),
             (Self::List(list), 0) => prefetch(&**list),
             (Self::Set(set), 0) => prefetch(&**set),
@@ -171,6 +180,7 @@ impl Value {
             _ => {
                 let address = match self.view() {
                     ValueRef::String(bytes) => bytes.as_ptr(),
+                    ValueRef::Json(document) => document.text().as_ptr(),
                     ValueRef::Hash(HashRef::Packed(fields)) => fields.lookup_start(),
                     ValueRef::Hash(HashRef::Table(fields)) => from_ref(fields).cast(),
                     ValueRef::Set(SetRef::Ints(members)) => members.as_ptr(),
@@ -231,6 +241,7 @@ impl Value {
             Self::Set(set) => ValueRef::Set(set.view()),
             Self::SortedSet(set) => ValueRef::SortedSet(set.view()),
             Self::Stream(stream) => ValueRef::Stream(stream),
+            Self::Json(text) => ValueRef::Json(JsonRef(text)),
             Self::Cold(cold) => ValueRef::Cold(cold),
         }
     }
@@ -282,6 +293,7 @@ impl Value {
             Self::Set(set) => Self::Set(set.clone()),
             Self::SortedSet(set) => Self::SortedSet(set.clone()),
             Self::Stream(stream) => Self::Stream(stream.clone()),
+            Self::Json(text) => Self::Json(Arc::clone(text)),
             Self::Cold(_) => return None,
         })
     }
@@ -318,8 +330,11 @@ impl Value {
 
     /// Moves the value into a new box.
     pub(super) fn reboxed(self) -> Self {
+        let unless_shared =
+            |mut bytes: Arc<Vec<u8>>| Arc::get_mut(&mut bytes).map(std::mem::take).map_or(bytes, Arc::new);
         match self {
-            Self::Bytes(mut bytes) => Self::Bytes(Arc::get_mut(&mut bytes).map(std::mem::take).map_or(bytes, Arc::new)),
+            Self::Bytes(bytes) => Self::Bytes(unless_shared(bytes)),
+            Self::Json(text) => Self::Json(unless_shared(text)),
             Self::Compressed(_) => self,
             Self::Hash(hash) => Self::Hash(reboxed(hash)),
             Self::ExpiringHash(hash) => Self::ExpiringHash(reboxed(hash)),

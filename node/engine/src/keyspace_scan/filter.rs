@@ -165,6 +165,7 @@ fn restrict_to_slots<'a>(slots: &SlotRange, effect: Effect<'a>) -> Option<Effect
         Effect::FlushTag { db, tag, slots: flushed } => {
             overlap(&flushed, slots).map(|slots| Effect::FlushTag { db, tag, slots })
         }
+        Effect::Index { db, .. } => db.slot().filter(|slot| slots.contains(*slot)).map(|_| effect),
         // An extra script is harmless at a shard where clients did not load it.
         Effect::Script { .. } => Some(effect),
         Effect::Keyed { .. } | Effect::Transfer(_) | Effect::Swap(_) => Some(effect),

@@ -54,6 +54,7 @@ impl BadRdb {
         match (std::mem::take(&mut input.fault), key.map(quoted)) {
             (Fault::Io(error), _) => Self::Io(error),
             (Fault::Truncated, _) => Self::Cut(offset),
+            (Fault::Foreign(what), Some(key)) => Self::Unsupported { key, what },
             (Fault::TooLong, Some(key)) => {
                 Self::Unsupported { key, what: "damaged data or a string above 512 MiB".into() }
             }

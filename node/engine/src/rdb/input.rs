@@ -23,6 +23,8 @@ pub(crate) enum Fault {
     TooLong,
     /// The whole value exceeds its limit.
     TooLarge,
+    /// The value is well-formed, but of this unsupported type.
+    Foreign(String),
 }
 
 pub(crate) struct Input<'a> {

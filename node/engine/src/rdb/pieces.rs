@@ -182,8 +182,8 @@ fn check_kind(kind: u8, key: &[u8], input: &mut Input<'_>) -> Result<(), BadRdb>
         return Err(unsupported(key, format!("a value of the unknown type {kind}")));
     }
     // Report the value as unsupported only if it is well-formed. Otherwise report the parse error.
-    let what = foreign::skip_value(kind, input).ok_or_else(|| BadRdb::of_input(input, Some(key)))?;
-    Err(unsupported(key, what))
+    foreign::skip_value(kind, input).ok_or_else(|| BadRdb::of_input(input, Some(key)))?;
+    Err(unsupported(key, "an array".into()))
 }
 
 fn unsupported(key: &[u8], what: String) -> BadRdb {

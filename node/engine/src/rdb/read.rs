@@ -1,7 +1,7 @@
 //! Reads an RDB value. The type byte selects the data type, whose reader translates the value into the changes that
 //! recreate it.
 
-pub(super) mod foreign;
+pub(crate) mod foreign;
 
 use super::input::Input;
 use super::{RdbType, kind};

@@ -128,7 +128,7 @@ impl<'a> RdbReader<'a> {
     fn skip_value(&mut self, kind: u8) -> Option<()> {
         match kind {
             kind::STRING => self.input.skip_string(),
-            _ if foreign::is_foreign(kind, &self.input) => foreign::skip_value(kind, &mut self.input).map(drop),
+            _ if foreign::is_foreign(kind, &self.input) => foreign::skip_value(kind, &mut self.input),
             _ => read::value(kind, &mut self.input, &mut self.buffers, &mut |_| {}),
         }
     }

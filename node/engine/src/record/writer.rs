@@ -166,6 +166,10 @@ impl RecordWriter {
                 write_database(from_db, &mut self.bytes);
                 write_bytes(from, &mut self.bytes);
             }
+            Effect::Index { db, name, definition } => {
+                self.push_head(op::INDEX, db, name);
+                write_bytes(definition, &mut self.bytes);
+            }
             Effect::Swap([a, b]) => {
                 write_operation(op::SWAP, a, &mut self.bytes);
                 write_database(b, &mut self.bytes);
@@ -264,6 +268,7 @@ impl RecordWriter {
             Change::ListReplace { .. } => op::LIST_REPLACE,
             Change::ListRemove { .. } => op::LIST_REMOVE,
             Change::Stream(_) => op::STREAM,
+            Change::Json { .. } => op::JSON,
         };
         self.push_head(op, db, key);
         let out = &mut self.bytes;
@@ -328,6 +333,11 @@ impl RecordWriter {
                 write_varint(count, out);
             }
             Change::Stream(change) => change.write(out),
+            Change::Json { offset, removed, text } => {
+                write_varint(offset, out);
+                write_varint(removed, out);
+                write_bytes(text, out);
+            }
         }
     }
 }

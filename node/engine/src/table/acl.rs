@@ -9,7 +9,7 @@ use super::subcommands::CONTAINERS;
 use super::{CommandSpec, Flags, Group, Handler, Keys, SessionCommand, commands};
 
 /// Every category, in the order in which `ACL CAT` lists them.
-pub const ACL_CATEGORIES: [&str; 22] = [
+pub const ACL_CATEGORIES: [&str; 24] = [
     "keyspace",
     "read",
     "write",
@@ -32,6 +32,8 @@ pub const ACL_CATEGORIES: [&str; 22] = [
     "transaction",
     "scripting",
     "bloom",
+    "json",
+    "search",
 ];
 
 /// Commands that are in the `connection` category although they belong to another group.
@@ -154,6 +156,28 @@ const KEY_USES: &[(KeyUse, KeyUse, &[&str])] = &[
             "zmpop",
             "zpopmax",
             "zpopmin",
+        ],
+    ),
+    // A filter in a path tells about the document.
+    (
+        READS_WRITES,
+        READS_WRITES,
+        &[
+            "json.arrappend",
+            "json.arrinsert",
+            "json.arrpop",
+            "json.arrtrim",
+            "json.clear",
+            "json.del",
+            "json.forget",
+            "json.merge",
+            "json.mset",
+            "json.numincrby",
+            "json.nummultby",
+            "json.numpowby",
+            "json.set",
+            "json.strappend",
+            "json.toggle",
         ],
     ),
     (READS_WRITES, WRITES, &["blmove", "brpoplpush", "lmove", "rename", "renamenx", "rpoplpush", "smove"]),

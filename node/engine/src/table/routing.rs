@@ -76,9 +76,9 @@ impl CommandSpec {
 fn command_rule(name: &str) -> Option<Routing> {
     use Routing::{AllShards, AnyShard, Connection, Cursor, History, Keys, Refused};
     Some(match name {
-        "mget" => Keys(Merge::ByKey),
+        "json.mget" | "mget" => Keys(Merge::ByKey),
         "del" | "exists" | "touch" | "unlink" => Keys(Merge::Sum),
-        "mset" => Keys(Merge::Same),
+        "json.mset" | "mset" => Keys(Merge::Same),
         "scan" => Cursor,
         "dbsize" => AllShards(Merge::Sum),
         "keys" => AllShards(Merge::Concat),
@@ -88,8 +88,8 @@ fn command_rule(name: &str) -> Option<Routing> {
         "info" => AllShards(Merge::Info),
         // Some clients write only to a server whose role is master.
         "lolwut" | "role" => AnyShard,
-        // Every primary refuses it in cluster mode.
-        "swapdb" => AnyShard,
+        // Every primary refuses these in cluster mode, except in a single-shard bucket.
+        "ft._list" | "ft.create" | "ft.dropindex" | "ft.info" | "ft.search" | "swapdb" => AnyShard,
         "exec" | "wait" | "watch" => History,
         "asking" | "auth" | "discard" | "echo" | "hello" | "multi" | "ping" | "quit" | "readonly" | "readwrite"
         | "reset" | "select" | "time" | "unwatch" => Connection,

@@ -1,12 +1,14 @@
 //! Executes a data command: finds its slot and the access that it needs, and passes it to the engine.
 
-use ringmaster_engine::{CommandSpec, Ctx, Flags, KeyLocation, Keys, ReplyBuf, TxnCommand};
+use ringmaster_engine::{CommandSpec, Ctx, Flags, Group, KeyLocation, Keys, ReplyBuf, TxnCommand};
 use ringmaster_replica::{Access, Admission};
+use ringmaster_ring::Slot;
 
 use super::blocked;
 use super::diversion::Diversion;
 use super::gated::{access_of, run_gated};
 use super::moment::Moment;
+use super::searching::Searcher;
 use super::session::{RequestOutcome, Session, scan_all_shards};
 use crate::routing::{CROSS_SLOT, is_own_slot, slot_of};
 use crate::state::flush::{self, Flush};
@@ -70,6 +72,8 @@ pub(crate) fn execute_data(
     let may_block = spec.may_block(args);
     let outcome = if may_block && session.request.may_wait && (access == Access::Write || may_wait()) {
         blocked::execute(thread, session, spec, args, (access, routing_slot), moment, reply)
+    } else if spec.group == Group::Search {
+        execute_search(thread, session, TxnCommand { spec, args }, (access, slot), moment, reply)
     } else {
         run_gated(thread, session, access, routing_slot, moment, reply, |ctx, reply| {
             engine.execute_at(slot, located, spec, args, ctx, reply).into()
@@ -85,4 +89,19 @@ pub(crate) fn execute_data(
         reply.null_array();
     }
     outcome
+}
+
+#[cold]
+fn execute_search(
+    thread: &Thread,
+    session: &mut Session,
+    TxnCommand { spec, args }: TxnCommand<'_>,
+    (access, slot): (Access, Option<Slot>),
+    moment: Moment,
+    reply: &mut ReplyBuf,
+) -> RequestOutcome {
+    let searcher = Searcher::new(&thread.shared, session);
+    run_gated(thread, session, access, slot, moment, reply, |ctx, reply| {
+        thread.shared.engine.execute_at(slot, None, spec, args, &searcher.add_to(ctx), reply).into()
+    })
 }

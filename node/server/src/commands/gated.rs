@@ -6,7 +6,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use ringmaster_engine::{CommandSpec, Ctx, ExecOutcome, Flags, Keys, Named, ReplyBuf};
+use ringmaster_engine::{CommandSpec, Ctx, ExecOutcome, Flags, Group, Keys, Named, ReplyBuf};
 use ringmaster_replica::{Access, Admission, Mono, TicketKind};
 use ringmaster_ring::{Seq, Slot};
 
@@ -104,6 +104,7 @@ pub(crate) fn run_gated_with_session(
         permit: &permit,
         fetches: fetches.as_ref(),
         named: named.as_ref(),
+        rights: None,
     };
     // A receipt copies the reply from the buffer, so the reply must be whole there.
     let was_sharing = named.is_some() && reply.set_sharing(false);
@@ -178,6 +179,7 @@ pub(crate) fn access_of(spec: &CommandSpec, session: &Session, cluster_mode: boo
     }
     // A replica may answer a cluster client that has sent READONLY, or a keyless command such as DBSIZE, which is about
     // the member that the client is connected to. Other clients do not know that there are several members.
-    let allows_replica = cluster_mode && (session.readonly || spec.keys == Keys::None && !session.peer.is_forwarded);
+    let is_about_member = || spec.keys == Keys::None && spec.group != Group::Search && !session.peer.is_forwarded;
+    let allows_replica = cluster_mode && (session.readonly || is_about_member());
     spec.flags.has(Flags::READONLY).then_some(if allows_replica { Access::ReplicaRead } else { Access::Read })
 }

@@ -42,12 +42,14 @@ pub(crate) fn transaction(commands: &[TxnCommand<'_>]) -> (Vec<Part>, Join) {
 }
 
 fn by_slot(TxnCommand { spec, args }: TxnCommand<'_>) -> (Pieces<'_>, Join) {
-    let (Some(Routing::Keys(merge)), Keys::Range { step, .. }, [name, keys @ ..]) =
+    let (Some(Routing::Keys(merge)), Keys::Range { step, last, .. }, [name, rest @ ..]) =
         (spec.routing(args), spec.keys, args)
     else {
         let key = spec.keys_of(args).ok().and_then(|mut keys| keys.next());
         return (vec![(key.map_or(Slot::FIRST, Slot::of_key), args.to_vec())], Join::ONE);
     };
+    // Every part gets the arguments after the keys.
+    let (keys, shared) = rest.split_at(rest.len().saturating_add_signed(last + 1).min(rest.len()));
     let mut slots: BTreeMap<Slot, (Vec<&[u8]>, Vec<usize>)> = BTreeMap::new();
     for (position, key) in keys.chunks(step).enumerate() {
         let slot = Slot::of_key(key.first().copied().unwrap_or_default());
@@ -55,6 +57,7 @@ fn by_slot(TxnCommand { spec, args }: TxnCommand<'_>) -> (Pieces<'_>, Join) {
         args.extend_from_slice(key);
         positions.push(position);
     }
+    slots.values_mut().for_each(|(args, _)| args.extend_from_slice(shared));
     let (pieces, positions) = slots.into_iter().map(|(slot, (args, positions))| ((slot, args), positions)).unzip();
     (pieces, if merge == Merge::ByKey { Join::ByKey(positions) } else { Join::Plain(merge) })
 }

@@ -144,7 +144,7 @@ pub fn maintain_buckets(
     permit: Permit<'_>,
 ) {
     engine.evict_in_buckets(now, budget, permit);
-    for db in engine.bucket_uses().into_keys() {
+    for db in engine.bucket_uses().into_keys().chain(engine.indexes.buckets()) {
         // Read the ring after checking the gate. A replica may get a bucket's keys before it learns of the bucket, but
         // a primary always knows it.
         let is_deleted = || newest_ring().is_some_and(|ring| !ring.buckets.has_database(db));

@@ -125,6 +125,11 @@ fn events(changed: &KeyChange<'_>) -> Vec<(u8, &'static str)> {
         Cause::Evicted => return vec![(b'e', "evicted")],
         Cause::Primary => return Vec::new(),
         Cause::Command("object" | "hash-keepttl") => return Vec::new(),
+        Cause::Command(name)
+            if name.starts_with("json.") && matches!(changed.event, KeyEvent::Splice | KeyEvent::Del) =>
+        {
+            return vec![(b'd', name)];
+        }
         Cause::Command(name) => name,
     };
     let sorted_set = command.starts_with('z') || command.starts_with("bz") || command.starts_with("geo");
@@ -164,6 +169,7 @@ fn events(changed: &KeyChange<'_>) -> Vec<(u8, &'static str)> {
             return events;
         }
         KeyEvent::Splice if command == "mc.set" => vec![(b'$', "append")],
+        KeyEvent::Splice if command == "restore" => vec![(b'g', command)],
         KeyEvent::Splice => vec![(b'$', command)],
         KeyEvent::Del if matches!(command, "rename" | "renamenx") => return vec![(b'g', "rename_from")],
         KeyEvent::Del if command == "move" => return vec![(b'g', "move_from")],

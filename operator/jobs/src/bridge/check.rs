@@ -25,9 +25,8 @@ const OFTEN_DISABLED: [&str; 4] = ["flushall", "flushdb", "keys", "swapdb"];
 const LISTED_MAX: usize = 20;
 /// The default `repl-backlog-size` of Valkey.
 const BACKLOG_BYTES_MIN: u64 = 10 << 20;
-/// Every Valkey 9.1 or Redis 8 lists one of these modules. Use of vector sets is detected from the command statistics
-/// instead.
-const BUILT_IN_MODULES: [&str; 2] = ["lua", "vectorset"];
+/// These modules need no warning. JSON is copied, and the command statistics show whether the others are used.
+const BUILT_IN_MODULES: [&str; 5] = ["json", "lua", "ReJSON", "search", "vectorset"];
 /// Replicas, Sentinels and operators send these commands; applications do not need them.
 const ADMIN_COMMANDS: &str = "acl bgrewriteaof bgsave cluster commandlog config debug failover hotkeys latency lolwut \
     memory migrate module pfdebug pfselftest psync replconf replicaof save shutdown slaveof slowlog sync trimslots";
@@ -191,6 +190,13 @@ impl Checker<'_> {
             ));
         }
         let used = || infos.iter().flat_map(Info::calls).map(|(name, _)| name);
+        if used().any(|name| name.starts_with("ft.")) {
+            self.warn(
+                "The source has run searches. Indexes are not copied, and FT commands are refused until the cut-over: \
+                 create the indexes again after it."
+                    .into(),
+            );
+        }
         if let Some(unsupported) =
             format_list(used().filter(|name| is_unsupported(name)).map(|name| name.to_uppercase().replace('|', " ")))
         {

@@ -20,6 +20,10 @@ pub enum Kind {
     SortedSet,
     /// All entries are pending in the group `g`.
     Stream,
+    /// An object with the array `a` of numbers, a string `s`, a number `n` and a boolean `b`.
+    Json,
+    /// A hash for every fourth element, all in the index `i`.
+    Indexed,
     /// Not one value, but a key for each element.
     Keys,
     None,
@@ -36,6 +40,8 @@ impl Kind {
             "list" => Self::List,
             "zset" => Self::SortedSet,
             "stream" => Self::Stream,
+            "json" => Self::Json,
+            "indexed" => Self::Indexed,
             "keys" => Self::Keys,
             "none" => Self::None,
             _ => bail!("there is no kind {name}"),
@@ -59,6 +65,14 @@ impl Kind {
                 let reads = std::iter::repeat_n(read, elements.div_ceil(ELEMENTS_PER_REQUEST));
                 (1..=elements).map(|n| format!("XADD $full {n}-1 f v")).chain(group).chain(reads).collect()
             }
+            Self::Json => {
+                let create = r#"JSON.SET $full $ {"a":[],"s":"","n":1,"b":true}"#.to_owned();
+                [vec![create], add("JSON.ARRAPPEND $full $.a", |n| n.to_string())].concat()
+            }
+            Self::Indexed => {
+                let create = "FT.CREATE i PREFIX 1 m SCHEMA t TEXT n NUMERIC".to_owned();
+                [create].into_iter().chain((0..elements / 4).map(|n| format!("HSET m{n} t w{n} n {n}"))).collect()
+            }
             Self::Keys => add("MSET", |n| format!("m{n} v")),
             Self::None => Vec::new(),
         }
@@ -74,8 +88,9 @@ impl Kind {
             Self::List => vec![format!("LTRIM $k 0 {}", KEPT - 1)],
             Self::SortedSet => remove("ZREM $k"),
             Self::Stream => in_batches("XDEL $k", KEPT + 1..elements + 1, |n| format!("{n}-1")),
+            Self::Json => vec![format!("JSON.ARRTRIM $k $.a 0 {}", KEPT - 1)],
             Self::Keys => remove("DEL"),
-            Self::Bloom | Self::HyperLogLog | Self::None => Vec::new(),
+            Self::Bloom | Self::HyperLogLog | Self::Indexed | Self::None => Vec::new(),
         }
     }
 
@@ -88,7 +103,8 @@ impl Kind {
             Self::List => "LLEN $k",
             Self::SortedSet => "ZCARD $k",
             Self::Stream => "XLEN $k",
-            Self::Keys => "DBSIZE",
+            Self::Json => "JSON.ARRLEN $k .a",
+            Self::Indexed | Self::Keys => "DBSIZE",
         }
     }
 }

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use ringmaster_json::{Kind, Node};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -82,6 +83,7 @@ impl Fingerprint {
             Change::SetAdd { member } => add(sum, &[b"set", member]),
             Change::ListInsert { index, value } => add(sum, &[b"list", &index.to_le_bytes(), value]),
             Change::Stream(change) => self.add_stream_change(change),
+            Change::Json { text, .. } => add_json(sum, Node::root(text), 0),
             // The key's expiry is already stored, and no other kind of change describes a value.
             _ => {}
         }
@@ -101,6 +103,18 @@ impl Fingerprint {
         let mut bytes = Vec::new();
         change.write(&mut bytes);
         add(sum, &[b"stream", &bytes]);
+    }
+}
+
+/// Redis rewrites numbers, and not always to the nearest double, so only their leading digits count. `path` is the hash
+/// of the value's place.
+fn add_json(sum: &mut u64, node: Node<'_>, path: u64) {
+    let number = node.as_f64().filter(|_| node.kind() == Kind::Number).map(|number| (number as f32).to_le_bytes());
+    let own = if node.children().next().is_some() { &[][..] } else { number.as_ref().map_or(node.text, |bytes| bytes) };
+    add(sum, &[b"json", &path.to_le_bytes(), own]);
+    for (index, child) in (0_u64..).zip(node.children()) {
+        let step = if child.quoted_name.is_empty() { &index.to_le_bytes() } else { child.quoted_name };
+        add_json(sum, child, xxh3_64_with_seed(step, path));
     }
 }
 

@@ -1,20 +1,24 @@
 //! Skips the data that Ringmaster does not support: module data, and the arrays of Redis 8.8.
 
-use crate::rdb::input::Input;
+use crate::rdb::input::{Fault, Input};
 use crate::rdb::kind;
+
+/// The tags that end a module's data, and that come before a string in it.
+pub(crate) const MODULE_END: u64 = 0;
+pub(crate) const MODULE_STRING: u64 = 5;
 
 pub(in crate::rdb) fn is_foreign(kind: u8, input: &Input<'_>) -> bool {
     kind == kind::MODULE_2 || kind == kind::ARRAY && input.is_redis_dialect()
 }
 
-/// Skips a module value or an array, and describes it for an error message.
-pub(in crate::rdb) fn skip_value(kind: u8, input: &mut Input<'_>) -> Option<String> {
-    if kind == kind::ARRAY {
-        return skip_array(input).map(|()| "an array".to_owned());
-    }
-    let name = type_name(input.length()?);
+pub(in crate::rdb) fn skip_value(kind: u8, input: &mut Input<'_>) -> Option<()> {
+    if kind == kind::ARRAY { skip_array(input) } else { input.length().and_then(|_id| skip_module_data(input)) }
+}
+
+/// Skips the rest of a module's value, and fails with the name of its type.
+pub(crate) fn refuse_module_value(id: u64, input: &mut Input<'_>) -> Option<()> {
     skip_module_data(input)?;
-    Some(format!("a value of the module type {name}"))
+    input.fail(Fault::Foreign(format!("a value of the module type {}", type_name(id))))
 }
 
 /// Skips the metadata that modules have attached to a key.
@@ -27,14 +31,14 @@ pub(in crate::rdb) fn skip_key_metadata(input: &mut Input<'_>) -> Option<()> {
 }
 
 /// Each item that a module writes has a tag: signed, unsigned, float, double or string.
-pub(in crate::rdb) fn skip_module_data(input: &mut Input<'_>) -> Option<()> {
+pub(crate) fn skip_module_data(input: &mut Input<'_>) -> Option<()> {
     loop {
         match input.length()? {
-            0 => return Some(()),
+            MODULE_END => return Some(()),
             1 | 2 => input.skip_lengths(1)?,
             3 => input.skip(4)?,
             4 => input.skip(8)?,
-            5 => input.skip_string()?,
+            MODULE_STRING => input.skip_string()?,
             _ => return None,
         }
     }

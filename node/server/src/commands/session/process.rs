@@ -5,6 +5,9 @@ use ringmaster_engine::ReplyBuf;
 use super::persistence::NO_SNAPSHOTS;
 use super::{Call, RequestOutcome};
 
+/// The modules of Redis 8.0 whose commands are built in, and whose presence libraries check.
+const BUILT_IN_MODULES: [&str; 2] = ["ReJSON", "search"];
+const MODULE_VERSION: i64 = 80_000;
 const NO_REPLICAOF: &str = "ERR REPLICAOF is not allowed: the operator decides which member copies which. Change 'copies' of the CacheCluster to \
                                have more or fewer copies; cordon or drain a node to move its primaries elsewhere";
 
@@ -20,7 +23,16 @@ pub(super) fn replicaof(call: &Call<'_>, reply: &mut ReplyBuf) {
 /// `MODULE`: client libraries and desktop tools list the modules to detect features.
 pub(super) fn module(call: &Call<'_>, reply: &mut ReplyBuf) {
     match call.subcommand().as_str() {
-        "LIST" => reply.array(0),
+        "LIST" => {
+            reply.array(BUILT_IN_MODULES.len());
+            for name in BUILT_IN_MODULES {
+                reply.map(4);
+                ["name", name, "ver"].iter().for_each(|word| reply.bulk(word.as_bytes()));
+                reply.integer(MODULE_VERSION);
+                ["path", "", "args"].iter().for_each(|word| reply.bulk(word.as_bytes()));
+                reply.array(0);
+            }
+        }
         "HELP" => super::client::write_help("MODULE", &["LIST"], reply),
         _ => reply.error("ERR members load no modules: their image has all commands that there are"),
     }

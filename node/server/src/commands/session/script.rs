@@ -28,6 +28,7 @@ use crate::commands::diversion::Diversion;
 use crate::commands::gated::{self, GatedOutcome};
 use crate::commands::logging::{log_script_call, may_be_slow};
 use crate::commands::moment::Moment;
+use crate::commands::searching::Searcher;
 use crate::routing;
 use crate::state::acl::{AccessRequest, User};
 use crate::state::flush::{Flush, is_flush};
@@ -517,13 +518,14 @@ pub(super) fn eval(call: &mut Call<'_>, reply: &mut ReplyBuf) -> RequestOutcome 
     let moment = call.moment();
     let first_time = !call.session.request.is_rerun;
     let engine = &thread.shared.engine;
+    let searcher = Searcher::new(&thread.shared, call.session);
     let outcome = gated::run_gated(thread, call.session, access, routing_slot, moment, reply, |ctx, reply| {
         let mut has_finished = true;
         let mut script = |txn: &mut ScriptTxn<'_, '_>, reply: &mut ReplyBuf| {
             let supervisor = Supervisor::new(&client, &mut slices, access, true);
             has_finished = request.run(thread, supervisor, txn, &mut effects, reply);
         };
-        let executed = engine.execute_script(&request.engine_call(), ctx, &mut script, reply);
+        let executed = engine.execute_script(&request.engine_call(), &searcher.add_to(ctx), &mut script, reply);
         if has_finished {
             return executed.into();
         }

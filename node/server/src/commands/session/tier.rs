@@ -1,4 +1,4 @@
-//! A session's reads from the disk tier. A request waits while its values are read, and then the client is woken.
+//! A session's reads from the disk tier, and its long searches. A request waits for them, and then the client is woken.
 
 use std::sync::Arc;
 use std::task::{Wake, Waker};
@@ -26,7 +26,7 @@ impl Session {
         self.fetches.get_or_insert_with(waking).clone()
     }
 
-    /// Whether any request of the current batch has had to wait for the disk tier.
+    /// Whether any request of the current batch has had to wait for the disk tier or the indexer.
     pub(crate) fn waits_for_tier(&self) -> bool {
         self.fetches.as_ref().is_some_and(Fetches::has_waited)
     }
@@ -34,7 +34,9 @@ impl Session {
     /// Frees the fetched values if they exceed the limit. Call after each request.
     #[inline]
     pub(crate) fn trim_fetches(&self) {
-        if let Some(fetches) = self.fetches.as_ref().filter(|fetches| fetches.held_bytes() > RETAINED_BYTES_MAX) {
+        let Some(fetches) = &self.fetches else { return };
+        fetches.end_request();
+        if fetches.held_bytes() > RETAINED_BYTES_MAX {
             fetches.clear();
         }
     }

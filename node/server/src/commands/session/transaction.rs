@@ -29,6 +29,7 @@ use crate::commands::diversion::Diversion;
 use crate::commands::gated;
 use crate::commands::logging::log_duration;
 use crate::commands::moment::Moment;
+use crate::commands::searching::Searcher;
 use crate::net::requests::Requests;
 use crate::routing;
 use crate::state::acl::AccessRequest;
@@ -525,6 +526,7 @@ pub(crate) fn execute(
     let began = boot_now();
     let mut times = Vec::new();
     let mut db = session.db;
+    let searcher = Searcher::new(&thread.shared, session);
     let outcome = gated::run_gated_with_session(
         thread,
         session,
@@ -533,6 +535,7 @@ pub(crate) fn execute(
         moment,
         reply,
         |ctx, session, reply| {
+            let ctx = &searcher.add_to(ctx);
             session.request.in_transaction = true;
             let session = RefCell::new(session);
             let mut session_fn = |queued: &TxnCommand<'_>, reply: &mut ReplyBuf| {

@@ -10,13 +10,13 @@ use super::sources::UsersByName;
 use super::user::User;
 
 /// Each of these commands affects only the bucket's databases or the connection itself, or reports the slot map.
-const COMMANDS: &str = "@string @hash @list @set @sortedset @stream @geo @hyperloglog @bitmap @bloom \
+const COMMANDS: &str = "@string @hash @list @set @sortedset @stream @geo @hyperloglog @bitmap @bloom @json @search \
     clusterscan copy dbsize del dump exists expire expireat expiretime flushall flushdb flushtag keys memory|usage move object persist pexpire pexpireat \
     pexpiretime pttl randomkey rename renamenx restore restore-asking scan touch ttl type unlink \
     eval eval_ro evalsha evalsha_ro script|exists script|flush script|help script|load script|show \
     discard exec multi unwatch wait waitaof watch \
     psubscribe publish pubsub punsubscribe spublish ssubscribe subscribe sunsubscribe unsubscribe \
-    asking command config|get config|set echo info ping readonly readwrite select time \
+    asking command config|get config|set echo info module|list ping readonly readwrite select time \
     client|caching client|capa client|getname client|getredir client|id client|info client|list client|maint_notifications \
     client|no-touch client|reply client|setinfo client|setname client|tracking client|trackinginfo \
     cluster|info cluster|keyslot cluster|myid cluster|myshardid cluster|nodes cluster|replicas cluster|shards cluster|slaves cluster|slots";

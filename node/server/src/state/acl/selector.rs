@@ -297,11 +297,20 @@ impl Selector {
     }
 
     fn permits_key(&self, key: &[u8], used: KeyUse) -> bool {
-        self.all_keys
-            || self.keys.iter().any(|known| {
-                let permitted = (known.reads || !used.reads) && (known.writes || !used.writes);
-                permitted && matches_glob(&known.pattern, key)
-            })
+        self.all_keys || self.patterns_for(used).any(|pattern| matches_glob(pattern, key))
+    }
+
+    /// Whether every key with this prefix is permitted: a pattern matches the prefix, and surely ends with a wildcard.
+    pub(super) fn permits_prefix(&self, prefix: &[u8], used: KeyUse) -> bool {
+        let is_open =
+            |pattern: &[u8]| pattern.ends_with(b"*") && !pattern.ends_with(b"\\*") && !pattern.contains(&b'[');
+        let covers = |pattern: &[u8]| pattern == b"*" || is_open(pattern) && matches_glob(pattern, prefix);
+        self.all_keys || self.patterns_for(used).any(covers)
+    }
+
+    fn patterns_for(&self, used: KeyUse) -> impl Iterator<Item = &[u8]> {
+        let permitted = self.keys.iter().filter(move |it| (it.reads || !used.reads) && (it.writes || !used.writes));
+        permitted.map(|known| &*known.pattern)
     }
 
     /// Whether a channel may be subscribed and published to. A pattern must equal one of the permitted patterns

@@ -1,5 +1,6 @@
 //! An ACL user: its credentials and permissions.
 
+use ringmaster_engine::{IndexRights, KeyUse, lookup};
 use ringmaster_ring::Database;
 use sha2::{Digest, Sha256};
 
@@ -229,6 +230,16 @@ impl User {
             add(&[b"(", selector.describe().as_slice(), b")"].concat());
         }
         line
+    }
+}
+
+impl IndexRights for User {
+    fn permits(&self, db: Database, args: &[&[u8]], prefixes: &[Vec<u8>], used: KeyUse) -> bool {
+        let Some(spec) = args.first().and_then(|name| lookup(name)) else { return false };
+        std::iter::once(&self.root).chain(&self.selectors).any(|selector| {
+            selector.check(&AccessRequest { spec, args, db }).is_ok()
+                && prefixes.iter().all(|prefix| selector.permits_prefix(prefix, used))
+        })
     }
 }
 

@@ -17,6 +17,7 @@ use crate::state::pubsub::Kind;
 
 const UNCHECKED_SCRIPTS: &str = "NOPERM Until the cut-over, the source runs scripts and cannot apply denied-commands \
     to them: deny those commands at the source, and list them here after the cut-over";
+const NO_SEARCH: &str = "FOLLOWING Search is not available until the cut-over";
 const NO_BUCKETS: &str = "FOLLOWING Buckets are not available until the cut-over";
 const NO_EXTENSIONS: &str = "FOLLOWING Tags, refill tokens and MC commands are not available until the cut-over";
 const NO_CLUSTERSCAN: &str = "FOLLOWING CLUSTERSCAN is not available until the cut-over: use SCAN";
@@ -91,6 +92,7 @@ fn classify_data(call: &Call<'_>, TxnCommand { spec, args }: TxnCommand<'_>) -> 
             sort_refusal_in_cluster(args).map_or(CommandClass::Single, CommandClass::Refused)
         }
         "getex" if has_option(2, "fill") => CommandClass::Refused(NO_EXTENSIONS),
+        _ if spec.group == Group::Search => CommandClass::Refused(NO_SEARCH),
         _ if spec.group == Group::Memcached => CommandClass::Refused(NO_EXTENSIONS),
         _ if spec.flags.has(Flags::WRITE) => CommandClass::Single,
         _ if spec.keys_of(args).is_ok_and(|mut keys| keys.next().is_none()) => CommandClass::LocalInEngine,
