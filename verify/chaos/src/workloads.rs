@@ -18,6 +18,7 @@ mod refill;
 mod registers;
 mod renames;
 mod scripts;
+mod searches;
 mod snapshots;
 mod syncs;
 mod top;
@@ -68,7 +69,7 @@ enum Tenants {
 /// Name, database, tenants and constructor. A workload that flushes has a database to itself.
 type Kind = (&'static str, u8, Tenants, Constructor);
 
-const KINDS: [Kind; 23] = [
+const KINDS: [Kind; 24] = [
     ("copy-checks", 0, Tenants::Ordinary, copy_checks::start),
     ("filler", 0, Tenants::All, filler::start_writer),
     ("reader", 0, Tenants::Random, filler::start_reader),
@@ -91,6 +92,7 @@ const KINDS: [Kind; 23] = [
     ("fresh-reads", 0, Tenants::Random, fresh_reads::start),
     ("exports", 0, Tenants::Ordinary, exports::start),
     ("syncs", 0, Tenants::Random, syncs::start),
+    ("searches", 6, Tenants::All, searches::start),
     ("top", 0, Tenants::Ordinary, top::start),
 ];
 
