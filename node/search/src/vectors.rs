@@ -29,7 +29,7 @@ const TOLERANCE: f64 = 1e-6;
 const SIGNS_ROWS_MIN: usize = 4_096;
 const SIGNS_DIMENSIONS_MIN: usize = 128;
 /// The short list has this many vectors for each of `EF_RUNTIME`.
-const SHORT_LIST_FACTOR: usize = 20;
+const SHORT_LIST_FACTOR: usize = 10;
 const NO_ROW: u32 = u32::MAX;
 
 #[derive(Debug)]
@@ -238,7 +238,8 @@ fn round<T>(vector: &[f64], code_max: f64, code: &mut [T], narrow: fn(f64) -> T)
     let mut squares = 0.0;
     let mut squared_errors = 0.0;
     for (component, code) in vector.iter().zip(code) {
-        let rounded = (component / scale).round_ties_even();
+        // `f64::round` would be a library call on x86-64.
+        let rounded = f64::from((component / scale + 0.5_f64.copysign(*component)) as i32);
         *code = narrow(rounded);
         squares += component * component;
         squared_errors += (component - rounded * scale).powi(2);

@@ -188,16 +188,20 @@ impl<'a> Evaluation<'a, '_> {
     fn expand(&mut self, dictionary: &Dictionary, pattern: &Pattern) -> Result<Vec<(Vec<u8>, TermId)>, Error> {
         self.budget.spend(LOOKUP_COST)?;
         let known = |text: Vec<u8>| dictionary.find(&text).map(|id| (text, id));
-        let (prefix, fits): (&[u8], &dyn Fn(&[u8]) -> bool) = match pattern {
+        let prefix: &[u8] = match pattern {
             Pattern::Stemmed(word) if dictionary.has_stems() => {
                 let stem = stem(word);
                 let others = [Some(stem_term(&stem)), (stem != *word).then_some(stem)];
                 return Ok(others.into_iter().flatten().chain([word.clone()]).filter_map(known).collect());
             }
             Pattern::Exact(text) | Pattern::Stemmed(text) => return Ok(Vec::from_iter(known(text.clone()))),
-            Pattern::Prefix(prefix) => (prefix, &|_| true),
-            Pattern::Suffix(suffix) => (&[], &|text| text.ends_with(suffix)),
-            Pattern::Infix(part) => (&[], &|text| memchr::memmem::find(text, part).is_some()),
+            Pattern::Prefix(prefix) => prefix,
+            Pattern::Suffix(_) | Pattern::Infix(_) => &[],
+        };
+        let fits = |text: &[u8]| match pattern {
+            Pattern::Suffix(suffix) => text.ends_with(suffix),
+            Pattern::Infix(part) => memchr::memmem::find(text, part).is_some(),
+            _ => true,
         };
         let mut found = Vec::new();
         for (text, id) in dictionary.with_prefix(prefix) {

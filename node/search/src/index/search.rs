@@ -23,6 +23,8 @@ const DENSE_DIVISOR: u64 = 8;
 /// The memory of a hit or a field beside its bytes.
 const ITEM_BYTES: usize = 64;
 
+type NamedValues = Vec<(Vec<u8>, Vec<u8>)>;
+
 #[derive(Debug, Default, PartialEq)]
 pub struct Results {
     /// How many documents match, on all pages.
@@ -36,7 +38,7 @@ pub struct Results {
 pub struct Hit {
     pub key: Vec<u8>,
     pub score: f64,
-    pub fields: Vec<(Vec<u8>, Vec<u8>)>,
+    pub fields: NamedValues,
 }
 
 struct Ranked<'a> {
@@ -192,7 +194,7 @@ impl<'a> Evaluation<'a, '_> {
         request: &Request,
         (id, key): (DocId, &[u8]),
         room: &mut Room,
-    ) -> Result<Option<Vec<(Vec<u8>, Vec<u8>)>>, Error> {
+    ) -> Result<Option<NamedValues>, Error> {
         let is_stored = |returned: &&Returned| !self.distances.contains_key(&returned.identifier);
         let stored: Option<Vec<&[u8]>> =
             request.returned.as_ref().map(|all| all.iter().filter(is_stored).map(|it| &it.identifier[..]).collect());

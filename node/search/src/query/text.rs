@@ -24,7 +24,7 @@ impl<'a> Text<'a> {
     }
 
     pub(super) fn error(&self) -> Error {
-        let near = self.rest.split(u8::is_ascii_whitespace).next().unwrap_or_default();
+        let near = self.rest.trim_ascii_start().split(u8::is_ascii_whitespace).next().unwrap_or_default();
         Error::Refused(format!("Syntax error at offset {} near {}", self.offset(), shown(near)))
     }
 

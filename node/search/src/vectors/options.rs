@@ -157,7 +157,8 @@ fn is_finite(vector: &[f64]) -> bool {
 fn choose<T: Copy>(args: &mut Arguments<'_, '_>, option: &str, choices: &[(&str, T)]) -> Result<T, Error> {
     let given = args.choice(option)?;
     let chosen = choices.iter().find(|(name, _)| *name == given).map(|(_, chosen)| *chosen);
-    chosen.ok_or_else(|| Error::unsupported(format_args!("{option} {given}")))
+    let names = || Vec::from_iter(choices.iter().map(|(name, _)| *name)).join(", ");
+    chosen.ok_or_else(|| Error::Refused(format!("{option} {given} is not supported: use one of {}", names())))
 }
 
 fn name_of<T: PartialEq>(chosen: T, choices: &[(&'static str, T)]) -> &'static str {
