@@ -62,6 +62,9 @@ fn requests_for_keys_of_several_shards_are_split() {
     assert_eq!(client.ask("EXISTS a b c a none"), "4");
     assert_eq!(client.ask("TOUCH a b none"), "2");
     assert_eq!(client.ask("DBSIZE"), "4");
+    assert_eq!(["JSON.SET x $ [1]", "JSON.SET y $ [2]"].map(|line| client.ask(line)), ["OK"; 2]);
+    assert_eq!(client.ask("JSON.MGET y none a x [0]"), "[2 nil nil 1]");
+    assert_eq!(client.ask("DEL x y"), "2");
     assert!(["a", "b", "c", "{b}x"].contains(&client.ask("RANDOMKEY").as_str()));
     let keys = client.ask("KEYS *");
     assert!(
@@ -74,6 +77,7 @@ fn requests_for_keys_of_several_shards_are_split() {
     for (request, reply) in [
         ("SUNION a b", "-CROSSSLOT Keys in request don't hash to the same slot"),
         ("MSETNX a 1 b 2", "-CROSSSLOT Keys in request don't hash to the same slot"),
+        ("JSON.MSET a $ 1 b $ 2", "-CROSSSLOT Keys in request don't hash to the same slot"),
         ("MSET a 1 b", "-ERR wrong number of arguments for 'mset' command"),
         ("SELECT 16", "-ERR DB index is out of range"),
         ("FLUSHALL now", "-ERR syntax error"),

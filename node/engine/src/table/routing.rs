@@ -78,7 +78,7 @@ fn command_rule(name: &str) -> Option<Routing> {
     Some(match name {
         "json.mget" | "mget" => Keys(Merge::ByKey),
         "del" | "exists" | "touch" | "unlink" => Keys(Merge::Sum),
-        "json.mset" | "mset" => Keys(Merge::Same),
+        "mset" => Keys(Merge::Same),
         "scan" => Cursor,
         "dbsize" => AllShards(Merge::Sum),
         "keys" => AllShards(Merge::Concat),

@@ -9,7 +9,6 @@ use super::scope::is_dispatched_locally;
 use super::{CROSS_SLOT, slot_of};
 
 const MSET_ARITY: &str = "ERR wrong number of arguments for 'mset' command";
-const JSON_MSET_ARITY: &str = "ERR wrong number of arguments for 'json.mset' command";
 
 /// How a client sees the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,7 +68,6 @@ fn proxy_route(is_sharded: bool, db: Database, spec: &CommandSpec, args: &[&[u8]
             // Without keys, any primary can run the script or report the error.
             (Ok(slot), _) => Route::Primary(slot.unwrap_or(Slot::FIRST)),
             (Err(_), _) if spec.name == "mset" && args.len().is_multiple_of(2) => Route::Refused(MSET_ARITY),
-            (Err(_), _) if spec.name == "json.mset" && args.len() % 3 != 1 => Route::Refused(JSON_MSET_ARITY),
             (Err(_), Routing::Keys(_)) => Route::Split,
             (Err(_), _) => Route::Refused(CROSS_SLOT),
         },
