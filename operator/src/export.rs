@@ -65,6 +65,9 @@ pub(crate) async fn run(mut cluster: impl Cluster, options: &ExportOptions) -> a
     options.check_losses(&survey, version)?;
     let hint = if options.dialect.is_none() { " For another server, use --for." } else { "" };
     eprintln!("Exporting about {} keys for {}.{hint}", survey.keys, version.readers());
+    if survey.has_documents {
+        eprintln!("The file has JSON documents, so the server also needs a JSON module. Redis 8 has one built in.");
+    }
 
     let libraries = survey.libraries.iter().map(|library| library.code.as_slice());
     let (mut file, header) = RdbFile::begin(version, UnixMs(Timestamp::now().as_millisecond().try_into()?), libraries);

@@ -9,13 +9,14 @@ use crate::common::tier::make_all_cold;
 use crate::common::{ALL_SLOTS, NOW, always, engine, engine_seeded, flush_tag, run, run_at};
 
 /// For each type, a command that adds element number `#` with content `@`, and one that changes the key in another way.
-const TYPES: [(&str, &str); 6] = [
+const TYPES: [(&str, &str); 7] = [
     ("APPEND k @#", "SETRANGE k # x"),
     ("RPUSH k @#", "LPOP k 2"),
     ("SADD k @#", "SPOP k 2"),
     ("HSETEX k EX 1# FIELDS 1 # @", "HDEL k #"),
     ("ZADD k # @#", "ZPOPMIN k 2"),
     ("XADD k 1#-1 f @", "XDEL k 1#-1"),
+    (r##"JSON.MERGE k $ '{"n#":"@"}'"##, "JSON.DEL k n#"),
 ];
 const ELEMENTS: usize = 600;
 

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::RdbVersion;
 use crate::bloom::Filter;
-use crate::keyspace::{Entry, Extension, InstantLost, ValueRef};
+use crate::keyspace::{Entry, Extension, InstantLost, Kind, ValueRef};
 use crate::libraries::Library;
 
 const SHOWN_BYTES_MAX: usize = 100;
@@ -97,6 +97,9 @@ pub struct Summary {
     pub affected: BTreeMap<Loss, Affected>,
     /// The name of a stream whose encoding depends on [`pads_lengths`](super::ExportRequest::pads_lengths).
     pub unportable_stream: Option<String>,
+    /// Only a server with a JSON module loads a file that has JSON documents.
+    #[serde(default)]
+    pub has_documents: bool,
 }
 
 impl Summary {
@@ -104,6 +107,7 @@ impl Summary {
     /// which two of them conflict, so the first one wins.
     pub fn merge(&mut self, other: Self) {
         self.keys += other.keys;
+        self.has_documents |= other.has_documents;
         self.unportable_stream = self.unportable_stream.take().or(other.unportable_stream);
         for (loss, Affected { count, example }) in other.affected {
             self.affected.entry(loss).or_insert(Affected { count: 0, example }).count += count;
@@ -174,6 +178,7 @@ impl Summary {
     }
 
     pub(super) fn count_extension(&mut self, entry: &Entry) {
+        self.has_documents |= entry.value().kind() == Kind::Json;
         let Extension { marks, tags } = entry.extension();
         if !tags.is_empty() {
             self.record_loss(Loss::Tags, entry.key());
