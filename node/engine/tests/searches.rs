@@ -6,9 +6,10 @@ use std::task::{Wake, Waker};
 
 use proptest::prelude::*;
 use ringmaster_engine::{
-    BucketLimits, Ctx, Engine, EngineConfig, Eviction, ExecOutcome, Fetches, NextStep, ReplyBuf, UnixMs, lookup,
+    BucketLimits, Ctx, Engine, EngineConfig, Eviction, ExecOutcome, Fetches, NextStep, PieceBuilder, ReplyBuf, UnixMs,
+    lookup,
 };
-use ringmaster_ring::{BucketPlacement, Database, Feature, FeatureLevel};
+use ringmaster_ring::{BucketPlacement, Database, Feature, FeatureLevel, Seq};
 
 use crate::common::*;
 
@@ -287,4 +288,15 @@ fn documents_and_indexes_wait_until_every_member_knows_them() {
         assert!(run(&engine, line).starts_with("(error)"), "{line}");
     }
     assert_eq!(engine.log().end().seq.0, 0);
+}
+
+#[test]
+fn a_restored_backup_has_its_indexes() {
+    let [source, target] = [1, 2].map(one_server);
+    create_indexes(&source, Database::ZERO, NOW);
+    fill(&source, Database::ZERO, 100);
+    let mut builder = PieceBuilder::new(ALL_SLOTS.into(), Default::default());
+    builder.add_records(&source.log().read_after(Seq(0), usize::MAX).unwrap().unwrap()).unwrap();
+    target.restore(&builder.take_piece(), &always).unwrap().unwrap();
+    assert_eq!(count(&target, Database::ZERO, "@tag:{t1}"), "[25]");
 }

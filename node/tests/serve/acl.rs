@@ -269,3 +269,16 @@ fn key_permissions_without_a_pattern_are_for_the_empty_key() {
         assert!(admin.ask(&format!("ACL SETUSER ann {rule}")).ends_with("Syntax error"), "{rule}");
     }
 }
+
+#[test]
+fn an_index_needs_the_permission_to_read_all_keys_with_its_prefixes() {
+    let (_node, mut admin, mut client) = with_user("on >pw %R~ann:* +@all");
+    assert_eq!(admin.ask("HSET ann:1 t x"), "1");
+    assert_eq!(admin.ask("FT.CREATE all PREFIX 2 ann: bob: SCHEMA t TAG"), "OK");
+    assert_eq!(client.ask("FT.CREATE own PREFIX 1 ann: SCHEMA t TAG"), "OK");
+    assert_eq!(client.ask("FT.SEARCH own @t:{x}"), "[1 ann:1 [t x]]");
+    let in_script = "EVAL return(redis.call('FT.SEARCH','all','*')) 0";
+    for line in ["FT.SEARCH all *", "FT.INFO all", "FT.CREATE i SCHEMA t TAG", "FT.DROPINDEX own DD", in_script] {
+        assert!(client.ask(line).starts_with("-NOPERM"), "{line}");
+    }
+}

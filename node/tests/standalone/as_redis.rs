@@ -337,7 +337,7 @@ fn a_failed_import_serves_nothing_and_is_repeated_until_it_succeeds() {
     let dir = TempDir::new().unwrap();
     let file = dir.path().join("appendonly.aof");
     let set = "*3\r\n$3\r\nSET\r\n$1\r\na\r\n$1\r\n1\r\n";
-    std::fs::write(&file, format!("{set}*1\r\n$8\r\nJSON.SET\r\n")).unwrap();
+    std::fs::write(&file, format!("{set}*1\r\n$6\r\nTS.ADD\r\n")).unwrap();
     for _ in 0..2 {
         let (status, message) = failure(&["standalone", &dir_flag(&dir)]);
         assert!(status == Some(1) && message.contains("appendonly.aof") && message.contains("module"), "{message}");

@@ -164,8 +164,8 @@ impl PieceBuilder {
 }
 
 impl Engine {
-    /// Removes all keys, scripts, functions and indexes in one record, because an earlier restore may have been interrupted.
-    /// Returns the same as [`restore`](Self::restore).
+    /// Removes all keys, scripts, functions and indexes in one record, because an earlier restore may have been
+    /// interrupted. Returns the same as [`restore`](Self::restore).
     pub fn begin_restore(&self, permit: Permit<'_>) -> Result<Option<Seq>, BadPiece> {
         let mut piece = RecordWriter::default();
         let effects =

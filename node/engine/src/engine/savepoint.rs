@@ -13,7 +13,7 @@ use crate::record::Change;
 pub(super) struct Savepoint {
     pub(super) undo: UndoLog,
     /// The search indexes that were created or dropped: their names, and their former definitions.
-    pub(super) definitions: Vec<(Database, Box<[u8]>, Box<[u8]>)>,
+    pub(super) definitions: Vec<(Database, Vec<u8>, Vec<u8>)>,
     record_len: usize,
     unreported_len: usize,
     /// The size of the held lanes' data, the record and the unreported changes.
