@@ -88,7 +88,7 @@ def test_the_requests_of_redisinsight_are_answered(target):
     for field in ("used_memory", "connected_clients", "uptime_in_seconds", "instantaneous_ops_per_sec", "used_cpu_sys"):
         assert float(overview[field]) >= 0
     assert all("name" in module for module in ask("MODULE LIST"))
-    assert ask("COMMAND INFO ft.info json.get") == [None, None]
+    assert [info and info[0] for info in ask("COMMAND INFO ft.info json.get ts.info")] == ["ft.info", "json.get", None]
     assert int(ask("CONFIG GET databases")[1]) >= 1
     assert "name=redisinsight-browser" in ask("CLIENT LIST")
     assert ask("DBSIZE") >= len(TYPES)
