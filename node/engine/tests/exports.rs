@@ -9,14 +9,13 @@ use crate::common::tier::make_all_cold;
 use crate::common::{ALL_SLOTS, NOW, always, engine, engine_seeded, flush_tag, run, run_at};
 
 /// For each type, a command that adds element number `#` with content `@`, and one that changes the key in another way.
-const TYPES: [(&str, &str); 7] = [
+const TYPES: [(&str, &str); 6] = [
     ("APPEND k @#", "SETRANGE k # x"),
     ("RPUSH k @#", "LPOP k 2"),
     ("SADD k @#", "SPOP k 2"),
     ("HSETEX k EX 1# FIELDS 1 # @", "HDEL k #"),
     ("ZADD k # @#", "ZPOPMIN k 2"),
     ("XADD k 1#-1 f @", "XDEL k 1#-1"),
-    (r##"JSON.MERGE k $ '{"n#":"@"}'"##, "JSON.DEL k n#"),
 ];
 const ELEMENTS: usize = 600;
 
@@ -116,6 +115,19 @@ fn a_large_key_that_keeps_changing_is_exported_as_it_was() {
             assert_eq!(exported.unwrap().0.lanes.slot_digest(slot()), before, "{add}");
         }
     }
+}
+
+#[test]
+fn a_large_document_is_exported_as_it_was() {
+    let engine = engine();
+    write(&engine, r#"JSON.SET k $ '{"n":1.50,"s":""}'"#, 0);
+    (0..ELEMENTS / 25).for_each(|_| write(&engine, &format!(r#"JSON.STRAPPEND k s '"{}"'"#, "@".repeat(25)), 0));
+    let before = engine.lanes.slot_digest(slot());
+    let logged = engine.log().appended_bytes();
+    let (loaded, summary) = export(&engine, usize::MAX, || write(&engine, r#"JSON.MERGE k $ '{"n":2}'"#, 0)).unwrap();
+    assert_eq!(loaded.lanes.slot_digest(slot()), before);
+    assert!(summary.has_documents);
+    assert!(engine.log().appended_bytes() - logged < 100_000, "a merge logs only what it changes");
 }
 
 /// Commands that move data between keys, slots and databases. `#` and `%` stand for two numbers.

@@ -80,7 +80,7 @@ impl<'a> Edits<'a> {
         count
     }
 
-    /// The splice from the first edit through the last, if there is any.
+    /// The splice from the first changed byte through the last. `None` if there is no edit.
     #[must_use]
     pub fn into_splice(mut self) -> Option<Splice> {
         self.edits.sort_by_key(|(range, _)| (range.start, Reverse(range.end)));
@@ -92,7 +92,14 @@ impl<'a> Edits<'a> {
             splice.text.extend_from_slice(self.texts.get(text)?);
             splice.range.end = range.end;
         }
-        Some(splice)
+        // A merge replaces its whole target, of which it usually changes little.
+        let old = self.document.get(splice.range.clone())?;
+        let same_start = old.iter().zip(&splice.text).take_while(|(old, new)| old == new).count();
+        splice.text.drain(..same_start);
+        let rest = old.iter().skip(same_start);
+        let same_end = rest.rev().zip(splice.text.iter().rev()).take_while(|(old, new)| old == new).count();
+        splice.text.truncate(splice.text.len() - same_end);
+        Some(Splice { range: start + same_start..splice.range.end - same_end, text: splice.text })
     }
 }
 
