@@ -36,7 +36,11 @@ fn commands_are_split_by_slot_and_lose_their_skipped_keys() {
         ("DEL a b c", "UNLINK b;UNLINK c", "UNLINK a"),
         ("RENAME a skip{a}", "", "DEL a"),
         ("ZUNIONSTORE skip 1 a;BITOP NOT skip a;GEORADIUS a 0 0 1 km STORE skip", "", ""),
-        ("COPY a skip;SORT a STORE skip;JSON.SET skip $ 1;TS.ADD skip 1 1;PFCOUNT a b;PUBLISH a b;SELECT 16;FLUSHDB", "", ""),
+        (
+            "COPY a skip;SORT a STORE skip;JSON.SET skip $ 1;TS.ADD skip 1 1;PFCOUNT a b;PUBLISH a b;SELECT 16;FLUSHDB",
+            "",
+            "",
+        ),
         ("XADD a MAXLEN = 1 LIMIT 9 1-0 limit 9", "", "XADD a MAXLEN = 1 1-0 limit 9"),
     ] {
         assert_eq!(route(&mut router([0, 0]), &encode(line)), Ok(vec![steps(0, first), steps(0, second)]), "{line}");
