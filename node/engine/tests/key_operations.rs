@@ -320,6 +320,16 @@ fn swapped_databases_keep_their_cold_values_on_disk() {
 }
 
 #[test]
+fn a_swap_that_frees_keys_with_flushed_tags_no_longer_counts_them() {
+    let engine = one_server();
+    assert_eq!(run(&engine, "SET k v TAGS 1 t0"), "OK");
+    assert!(flush_tag(&engine, 0, &ALL_SLOTS, "t0"));
+    assert_eq!(run(&engine, "SWAPDB 0 1"), "OK");
+    engine.catch_up();
+    assert_eq!([0, 1].map(|db| run_in(&engine, db, "DBSIZE", NOW)), ["0"; 2]);
+}
+
+#[test]
 fn a_flush_beside_another_database_frees_its_memory_in_the_background() {
     let engine = one_server();
     (0..2_000).for_each(|n| drop(run_in(&engine, 1, &format!("SET k{n} v"), NOW)));

@@ -114,7 +114,11 @@ impl Lane {
     fn apply_deferred(&mut self) {
         let occupied = self.counts.occupied;
         match self.deferred.take() {
-            Some(Deferred::Swap(pair)) => occupied.indexes().for_each(|slot_index| self.swap_in_slot(pair, slot_index)),
+            Some(Deferred::Swap(pair)) => {
+                occupied.indexes().for_each(|slot_index| self.swap_in_slot(pair, slot_index));
+                // A freed entry was published as a key of the other database.
+                pair.into_iter().for_each(|db| self.counts.mark_unpublished(db));
+            }
             Some(Deferred::Flush(db, among)) => self.flush_shared(db, among.and(occupied)),
             None => {}
         }
