@@ -22,7 +22,8 @@ use ringmaster_ring::Database;
 
 use super::{CallOutcome, ScriptCall, ScriptTxn, lanes_of_keys};
 use crate::commands::CommandError;
-use crate::engine::{COMMANDS_PER_SUSPEND_CHECK, Engine, Lanes, TxnCommand, access_of};
+use crate::engine::exec::COMMANDS_PER_SUSPEND_CHECK;
+use crate::engine::{Engine, Lanes, TxnCommand, access_of};
 use crate::keyspace::{LANE_COUNT, is_bucket, lane_of};
 use crate::permit::Access;
 use crate::resp::ReplyBuf;
