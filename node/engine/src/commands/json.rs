@@ -59,12 +59,11 @@ impl<'a> Target<'a> {
     /// Writes a reply for the selected values of one type.
     fn read(
         &self,
-        document: JsonRef<'_>,
+        nodes: Vec<Node<'_>>,
         kind: Kind,
         reply: &mut ReplyBuf,
         mut write: impl FnMut(Node<'_>, &mut ReplyBuf),
     ) -> CommandResult {
-        let nodes = self.select(document.text())?;
         if self.path.is_legacy {
             let first = *nodes.first().ok_or_else(|| no_path(self.path_text))?;
             write(Some(first).filter(|first| first.kind() == kind).ok_or_else(|| wrong_kind(kind, first))?, reply);

@@ -33,8 +33,6 @@ const BLOCKING_UPDATE_COST_MAX: usize = 200 * SLICE;
 const REPEATS_MAX: u32 = 8;
 /// A job fails once its index has lacked memory in this many steps in a row. Eviction has had a second by then.
 const STALLS_MAX: u32 = 1_000;
-/// An index with a longer backlog is too far behind for its member to count as in sync.
-const BACKLOG_KEYS_MAX: usize = 1_000;
 const IS_BEHIND: CommandError = CommandError::Other(
     "ERR the index is still being built, and a script or a transaction cannot wait for that: send FT.SEARCH alone",
 );
@@ -97,7 +95,7 @@ impl Indexes {
 
     /// Whether any index is so far behind that its member should wait for it.
     pub fn are_behind(&self) -> bool {
-        self.shared.waker.get().is_some() && self.current().iter().any(|index| is_behind(index))
+        self.shared.has_indexer() && self.current().iter().any(|index| index.backlog().is_behind())
     }
 
     /// The buckets that have an index.
@@ -110,27 +108,36 @@ impl Indexes {
     }
 
     pub(super) fn add(&self, index: Arc<SearchIndex>) {
-        if self.shared.waker.get().is_none() {
+        if !self.shared.has_indexer() {
             self.free_dropped();
         }
         lock(&self.all).push(index);
         self.shared.wake();
     }
 
-    fn free_dropped(&self) {
-        let is_unused = |index: &mut Arc<SearchIndex>| index.backlog().is_dropped && Arc::strong_count(index) == 1;
+    /// Frees the dropped indexes that nobody uses. Returns whether others remain.
+    fn free_dropped(&self) -> bool {
+        let mut are_left = false;
+        let is_unused = |index: &mut Arc<SearchIndex>| {
+            let is_dropped = index.backlog().is_dropped;
+            let is_used = Arc::strong_count(index) > 1;
+            are_left |= is_dropped && is_used;
+            is_dropped && !is_used
+        };
         let freed_after_unlocking: Vec<_> = lock(&self.all).extract_if(.., is_unused).collect();
         drop(freed_after_unlocking);
+        are_left
     }
 }
 
 impl Engine {
     /// Does a slice of work for each waiting search and each index.
     pub fn index_step(&self, now: UnixMs) -> NextStep {
-        let Indexes { shared, all, jobs } = &self.indexes;
-        let has_work = || !lock(jobs).is_empty() || self.indexes.current().iter().any(|index| has_backlog(index));
+        let Indexes { shared, all: _, jobs } = &self.indexes;
+        let indexes = self.indexes.current();
+        let has_work = |index: &Arc<SearchIndex>| index.backlog().has_work();
         // Writers wake the indexer only if it is idle. So that is declared before the backlogs are checked again below.
-        let may_sleep = !has_work();
+        let may_sleep = lock(jobs).is_empty() && !indexes.iter().any(has_work);
         shared.is_idle.store(may_sleep, Ordering::SeqCst);
         let txn = &mut Txn::with(self, None, Vec::new(), &Ctx::new(now, Database::ZERO, &|_| true));
         let mut next = NextStep::WhenWoken;
@@ -140,16 +147,15 @@ impl Engine {
             lock(jobs).extend(step.map(|_| Arc::downgrade(&job)));
             next = next.max(step.unwrap_or(NextStep::Soon));
         }
-        for index in self.indexes.current().iter().filter(|index| has_backlog(index)) {
-            let updated = Reader::new(txn, index, false)
+        for index in indexes.into_iter().filter(has_work) {
+            let updated = Reader::new(txn, &index, false)
                 .patient()
                 .update(&mut Goal::default(), &mut Budget::new(SLICE))
                 .map(drop);
             next =
                 next.max(if updated == Err(Stop::Search(Error::OverBudget)) { NextStep::Now } else { NextStep::Soon });
         }
-        self.indexes.free_dropped();
-        let has_dropped = lock(all).iter().any(|index| index.backlog().is_dropped);
+        let has_dropped = self.indexes.free_dropped();
         if may_sleep && !has_dropped { next } else { next.max(NextStep::Soon) }
     }
 }
@@ -217,10 +223,7 @@ impl<'e> Txn<'e> {
         index: &Arc<SearchIndex>,
         args: &[&[u8]],
     ) -> Result<(), CommandError> {
-        let is_held_up = || {
-            let backlog = index.backlog();
-            backlog.build.is_some() || backlog.status.lacks_memory
-        };
+        let is_held_up = || index.backlog().is_held_up();
         if is_held_up() {
             drop(Reader::new(self, index, false).update(&mut Goal::default(), &mut Budget::new(SLICE)));
         }
@@ -245,13 +248,13 @@ impl<'e> Txn<'e> {
 
     /// Defers the request, if that is still possible, while an index is far behind.
     pub(super) fn await_indexer(&mut self, index: &Arc<SearchIndex>) -> Result<(), CommandError> {
-        let client = self.client_to_wake().filter(|_| is_behind(index));
+        let client = self.client_to_wake().filter(|_| index.backlog().is_behind());
         client.map_or(Ok(()), |client| self.search_or_defer(client, index, None, &[]).map(drop))
     }
 
     /// `None` if the request cannot wait for the indexer.
     fn client_to_wake(&self) -> Option<(&'e Fetches, Waker)> {
-        let fetches = self.fetches.filter(|_| self.can_defer && self.engine.indexes.shared.waker.get().is_some())?;
+        let fetches = self.fetches.filter(|_| self.can_defer && self.engine.indexes.shared.has_indexer())?;
         Some((fetches, fetches.waker()?))
     }
 
@@ -299,7 +302,7 @@ impl<'e> Txn<'e> {
         let touches = self.ctx().touches;
         let engine = self.engine;
         let holds_lanes = self.holds_lanes();
-        let is_limited = holds_lanes && engine.indexes.shared.waker.get().is_some();
+        let is_limited = holds_lanes && engine.indexes.shared.has_indexer();
         let budget = &mut Budget::new(if is_limited { BLOCKING_UPDATE_COST_MAX } else { usize::MAX });
         let mut reader = Reader::new(self, index, touches).patient();
         index.urgent_users.fetch_add(1, Ordering::Relaxed);
@@ -321,17 +324,6 @@ impl<'e> Txn<'e> {
 }
 
 type Contents<'i> = RwLockReadGuard<'i, Index>;
-
-/// Whether a search would have to wait for more than a moment, and waiting helps.
-fn is_behind(index: &SearchIndex) -> bool {
-    let backlog = index.backlog();
-    (backlog.build.is_some() || backlog.len() > BACKLOG_KEYS_MAX) && !backlog.status.lacks_memory
-}
-
-fn has_backlog(index: &SearchIndex) -> bool {
-    let backlog = index.backlog();
-    backlog.build.is_some() || backlog.len() > 0
-}
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)

@@ -18,6 +18,8 @@ use crate::record::Change;
 
 /// The memory of a key in a backlog, beside its bytes.
 const PENDING_KEY_BYTES: usize = 80;
+/// An index with a longer backlog is too far behind for its member to count as in sync.
+const BACKLOG_KEYS_MAX: usize = 1_000;
 
 /// The slot that holds the definitions of a database's indexes. Only a cluster with one shard has indexes outside
 /// single-shard buckets.
@@ -109,6 +111,10 @@ pub(crate) struct BuildCursor {
 }
 
 impl IndexesShared {
+    pub(crate) fn has_indexer(&self) -> bool {
+        self.waker.get().is_some()
+    }
+
     pub(crate) fn wake(&self) {
         self.waker.get().into_iter().for_each(Waker::wake_by_ref);
     }
@@ -202,6 +208,20 @@ impl SearchIndex {
 impl Backlog {
     pub(crate) fn len(&self) -> usize {
         self.queue.len()
+    }
+
+    pub(crate) fn has_work(&self) -> bool {
+        self.build.is_some() || self.len() > 0
+    }
+
+    /// Whether a search would have to wait for more than a moment, and waiting helps.
+    pub(crate) fn is_behind(&self) -> bool {
+        (self.build.is_some() || self.len() > BACKLOG_KEYS_MAX) && !self.status.lacks_memory
+    }
+
+    /// Whether a search would have to wait for a build or for memory.
+    pub(crate) fn is_held_up(&self) -> bool {
+        self.build.is_some() || self.status.lacks_memory
     }
 
     /// The position after the newest key.

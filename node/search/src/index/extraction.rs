@@ -35,15 +35,19 @@ impl Extracted<'_> {
 pub(super) fn extract_all<'a>(schema: &Schema, content: &'a Content) -> Result<Vec<Option<Extracted<'a>>>, Error> {
     let mut extracted = Vec::new();
     let mut bytes = 0;
+    let mut countable_bytes = 0;
     for field in &schema.fields {
         let values = extract(field, content)?;
-        bytes += values.as_ref().map_or(0, Extracted::bytes);
+        let field_bytes = values.as_ref().map_or(0, Extracted::bytes);
+        bytes += field_bytes;
+        countable_bytes += if matches!(values, Some(Extracted::Vector(_))) { 0 } else { field_bytes };
         if bytes > BYTES_MAX {
             return Err(Error::Refused(format!("the indexed fields of the document exceed {BYTES_MAX} bytes")));
         }
         extracted.push(values);
     }
-    if bytes > DISTINCT_VALUES_MAX {
+    // Each term but the last takes at least two bytes, with its separator.
+    if countable_bytes > 2 * DISTINCT_VALUES_MAX {
         check_count(schema, &extracted)?;
     }
     Ok(extracted)
@@ -57,6 +61,7 @@ fn extract<'a>(field: &Field, content: &'a Content) -> Result<Option<Extracted<'
     })
 }
 
+/// Does not keep the terms for the index: two million of them would take 80 MB.
 fn check_count(schema: &Schema, extracted: &[Option<Extracted<'_>>]) -> Result<(), Error> {
     let mut numbers = 0;
     let mut texts = Vec::new();

@@ -15,7 +15,8 @@ const SPELLING_FACTOR: usize = 64;
 pub(crate) fn json_arrlen(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let target = Target::of(txn, args)?;
     let Some(document) = document(txn, &target.key)? else { return target.reply_absent(reply) };
-    target.read(document, Kind::Array, reply, |array, reply| reply.count(array.children().count()))
+    target
+        .read(target.select(document.text())?, Kind::Array, reply, |array, reply| reply.count(array.children().count()))
 }
 
 /// `key path value [start [stop]]`. The search ends before `stop`, or with 0 at the end.
@@ -29,7 +30,8 @@ pub(crate) fn json_arrindex(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut Reply
     };
     let target = Target::new(txn, key, path)?;
     let value = normalize(value)?.text;
-    target.read(document(txn, &target.key)?.ok_or(NO_KEY)?, Kind::Array, reply, |array, reply| {
+    let nodes = target.select(document(txn, &target.key)?.ok_or(NO_KEY)?.text())?;
+    target.read(nodes, Kind::Array, reply, |array, reply| {
         let len = array.children().count() as i64;
         let range = from_end(start, len).min(len - 1)..if stop == 0 { len } else { from_end(stop, len) };
         let is_found = |(index, element): &(i64, Node<'_>)| {

@@ -175,10 +175,8 @@ fn read_objects(
     write: impl FnMut(Node<'_>, &mut ReplyBuf),
 ) -> CommandResult {
     let target = Target::of(txn, args)?;
-    match document(txn, &target.key)? {
-        Some(document) if !(target.path.is_legacy && target.select(document.text())?.is_empty()) => {
-            target.read(document, Kind::Object, reply, write)
-        }
+    match document(txn, &target.key)?.map(|document| target.select(document.text())).transpose()? {
+        Some(nodes) if !(target.path.is_legacy && nodes.is_empty()) => target.read(nodes, Kind::Object, reply, write),
         _ => target.reply_absent(reply),
     }
 }

@@ -57,7 +57,7 @@ fn calculate(
 pub(crate) fn json_strlen(txn: &mut Txn<'_>, args: &[&[u8]], reply: &mut ReplyBuf) -> CommandResult {
     let target = Target::of(txn, args)?;
     let Some(document) = document(txn, &target.key)? else { return target.reply_absent(reply) };
-    target.read(document, Kind::String, reply, |string, reply| reply.count(string_len(string)))
+    target.read(target.select(document.text())?, Kind::String, reply, |string, reply| reply.count(string_len(string)))
 }
 
 /// `key [path] string`.
