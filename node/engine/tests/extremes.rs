@@ -1,10 +1,10 @@
 //! Extreme numbers in every argument of every write command. Tests are built with overflow checks, so an overflow
 //! panics here.
 
-use ringmaster_engine::{Arity, Flags, Handler, Keys, commands};
+use ringmaster_engine::{Arity, Flags, Handler, Keys, Protocol, commands};
 use ringmaster_ring::Slot;
 
-use crate::common::{engine, engine_seeded, full_sync_into, replicate, run};
+use crate::common::{NOW, engine, engine_seeded, execute, full_sync_into, replicate, run};
 
 const NUMBERS: [&str; 7] =
     ["0", "-1", "4294967296", "9223372036854775807", "-9223372036854775808", "18446744073709551615", "1e308"];
@@ -61,4 +61,14 @@ fn no_number_in_a_write_crashes_the_primary_or_a_replica() {
     }
     assert!(accepted > 1_000 / crate::SEARCH_DIVISOR as usize, "only {accepted} requests were accepted");
     full_sync_into(&primary, &engine_seeded(3));
+}
+
+/// Comparing the value with each element would take hours.
+#[test]
+fn a_large_value_is_looked_up_among_many_small_elements() {
+    let engine = engine();
+    let elements = "[],".repeat(200_000);
+    let run = |words: [&str; 4]| execute(&engine, &words.map(Vec::from), NOW, Protocol::Resp2).1;
+    assert_eq!(run(["JSON.SET", "k", "$", &format!("[{elements}[{elements}1.5]]")]), "OK");
+    assert_eq!(run(["JSON.ARRINDEX", "k", ".", &format!("[{elements}1.50]")]), "200000");
 }

@@ -6,8 +6,8 @@ use std::task::{Wake, Waker};
 
 use proptest::prelude::*;
 use ringmaster_engine::{
-    BucketLimits, Ctx, Engine, EngineConfig, Eviction, ExecOutcome, Fetches, NextStep, PieceBuilder, ReplyBuf, UnixMs,
-    lookup,
+    BucketLimits, Ctx, Engine, EngineConfig, Eviction, ExecOutcome, Fetches, NextStep, PieceBuilder, ReplyBuf,
+    TxnCommand, UnixMs, lookup,
 };
 use ringmaster_ring::{BucketPlacement, Database, Feature, FeatureLevel, Seq};
 
@@ -174,29 +174,91 @@ fn count(engine: &Engine, db: Database, query: &str) -> String {
     run_in_database(engine, db, &format!("FT.SEARCH hashes {query} LIMIT 0 0"), NOW)
 }
 
-#[test]
-fn a_search_leaves_a_long_build_to_the_indexer_and_is_then_complete() {
+/// An engine whose indexer works only when the test calls [`Engine::index_step`].
+fn with_indexer() -> Box<Engine> {
     let engine = one_server(1);
     engine.indexes.set_waker(Waker::noop().clone());
+    engine
+}
+
+/// Returns how many steps the indexer took.
+fn index_all(engine: &Engine) -> usize {
+    std::iter::repeat_with(|| engine.index_step(NOW)).take_while(|next| *next != NextStep::WhenWoken).count()
+}
+
+/// Executes one command, or several as a transaction. `None` if the request has to wait for the indexer.
+fn attempt(engine: &Engine, fetches: Option<&Fetches>, lines: &[&str]) -> Option<String> {
+    let words: Vec<_> = lines.iter().map(|line| words(line)).collect();
+    let args: Vec<Vec<&[u8]>> = words.iter().map(|words| words.iter().map(Vec::as_slice).collect()).collect();
+    let queued: Vec<_> = args.iter().map(|args| TxnCommand { spec: lookup(args[0]).unwrap(), args }).collect();
+    let ctx = Ctx { fetches, ..Ctx::new(NOW, Database::ZERO, &always) };
+    let mut reply = ReplyBuf::default();
+    let outcome = match queued[..] {
+        [TxnCommand { spec, args }] => engine.execute(spec, args, &ctx, &mut reply),
+        _ => engine.execute_transaction(&queued, &[], &ctx, &mut |_, _| None, &mut reply),
+    };
+    (outcome != ExecOutcome::NotPermitted).then(|| show(&reply.take()))
+}
+
+#[test]
+fn a_search_leaves_a_long_build_to_the_indexer_and_is_then_complete() {
+    let engine = with_indexer();
     fill(&engine, Database::ZERO, 5_000);
     create_indexes(&engine, Database::ZERO, NOW);
     assert!(engine.indexes.are_behind());
     let wakes = Arc::new(Wakes::default());
     let fetches = Fetches::with_waker(Arc::clone(&wakes).into());
-    let search = || {
-        let words = words("FT.SEARCH hashes @tag:{t1} LIMIT 0 0");
-        let args: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
-        let ctx = Ctx { fetches: Some(&fetches), ..Ctx::new(NOW, Database::ZERO, &always) };
-        let mut reply = ReplyBuf::default();
-        (engine.execute(lookup(args[0]).unwrap(), &args, &ctx, &mut reply), reply.take())
-    };
-    assert_eq!(search(), (ExecOutcome::NotPermitted, Vec::new()));
+    let search = || attempt(&engine, Some(&fetches), &["FT.SEARCH hashes @tag:{t1} LIMIT 0 0"]);
+    assert_eq!(search(), None);
     assert_eq!(run(&engine, "HSET doc:late tag t1"), "1");
-    let steps = std::iter::repeat_with(|| engine.index_step(NOW)).take_while(|next| *next != NextStep::WhenWoken);
-    assert!(steps.count() > 10);
+    assert!(index_all(&engine) > 10);
     assert!(!engine.indexes.are_behind());
     assert_eq!(wakes.0.load(Ordering::Relaxed), 1);
-    assert_eq!(show(&search().1), "[1251]");
+    assert_eq!(search().unwrap(), "[1251]");
+}
+
+#[test]
+fn a_waiting_search_sees_all_of_a_later_transaction_or_nothing() {
+    let engine = with_indexer();
+    create_indexes(&engine, Database::ZERO, NOW);
+    index_all(&engine);
+    fill(&engine, Database::ZERO, 2_000);
+    run(&engine, "HSET doc:a tag token");
+    let fetches = Fetches::with_waker(Waker::noop().clone());
+    let search = || attempt(&engine, Some(&fetches), &["FT.SEARCH hashes @tag:{token} LIMIT 0 0"]);
+    assert_eq!(search(), None);
+    engine.index_step(NOW);
+    // The search waits for the first of these keys already. The last one is far behind it in the backlog.
+    let others: Vec<_> = (0..2_000).map(|n| format!("HSET doc:other{n} tag t0")).collect();
+    let lines = ["DEL doc:a"].into_iter().chain(others.iter().map(String::as_str)).chain(["HSET doc:b tag token"]);
+    attempt(&engine, None, &Vec::from_iter(lines)).unwrap();
+    index_all(&engine);
+    assert_eq!(search().unwrap(), "[1]");
+}
+
+#[test]
+fn a_transaction_that_cannot_wait_does_not_build_a_large_index() {
+    let engine = with_indexer();
+    (0..500).for_each(|n| drop(run(&engine, &format!("HSET doc:{n} tag t0 blob {}", "x".repeat(50_000)))));
+    create_indexes(&engine, Database::ZERO, NOW);
+    let search = || attempt(&engine, None, &["DEL other", "FT.SEARCH hashes * LIMIT 0 0"]).unwrap();
+    assert!(search().contains("send FT.SEARCH alone"));
+    index_all(&engine);
+    assert_eq!(search(), "[0 [500]]");
+}
+
+#[test]
+fn a_transaction_does_not_wait_for_indexes_that_lack_memory() {
+    let engine = with_indexer();
+    engine.set_maxmemory(1 << 20, Eviction::NoEviction);
+    fill_with_tags(&engine, 0..1_000);
+    ["a", "b"].iter().for_each(|name| assert_eq!(run(&engine, &format!("FT.CREATE {name} SCHEMA tag TAG")), "OK"));
+    let fetches = Fetches::with_waker(Waker::noop().clone());
+    let reply = (0..5_000).find_map(|_| {
+        engine.index_step(NOW);
+        attempt(&engine, Some(&fetches), &["FT.SEARCH a *", "FT.SEARCH b *"])
+    });
+    assert_eq!(reply.expect("the transaction still waits").matches("OOM").count(), 2);
 }
 
 #[test]

@@ -71,6 +71,10 @@ fn exploding_paths_are_refused() {
     }
     let calls = format!("$[?{}@{}]", "length(".repeat(12), ")".repeat(12));
     assert!(matches!(Path::parse(calls.as_bytes()), Err(Error::Path(_))));
+    let in_calls = |indexes| format!("$[?length(length(length(@[{}1]))) == 1]", "1,".repeat(indexes));
+    let is_too_long =
+        |path: String| Path::parse(path.as_bytes()).is_err_and(|it| it.to_string().contains("its length"));
+    assert_eq!([0, 30_000].map(in_calls).map(is_too_long), [false, true]);
 }
 
 #[test]

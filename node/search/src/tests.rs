@@ -45,7 +45,11 @@ impl Fixture {
         let mut args = vec![query.as_bytes()];
         args.extend("NOCONTENT LIMIT 0 1000 DIALECT 2 PARAMS 2 q".split(' ').map(str::as_bytes));
         args.push(&blob);
-        self.index.search(&Request::parse(&self.schema, &args)?, &mut self.keys, &mut Budget::new(1 << 32), usize::MAX)
+        self.search_within(&args, Budget::new(1 << 32))
+    }
+
+    fn search_within(&mut self, args: &[&[u8]], mut budget: Budget) -> Result<Results, Error> {
+        self.index.search(&Request::parse(&self.schema, args)?, &mut self.keys, &mut budget, usize::MAX)
     }
 
     fn keys_found(&mut self, query: &str, vector: &[f32]) -> Vec<usize> {
@@ -171,4 +175,37 @@ fn oversized_queries_are_refused() {
         let error = fixture.search(&query, &vector).unwrap_err().to_string();
         assert!(error.contains(cause), "{error}");
     }
+}
+
+#[test]
+fn planning_a_query_counts_as_work() {
+    let mut fixture = Fixture::new(&format!("SCHEMA{}", String::from_iter((0..30).map(|n| format!(" t{n} TEXT")))));
+    fixture.set(1, &[("t0", b"b")]).unwrap();
+    let mut search = |depth: usize, words: usize| {
+        let query = format!("{}(absent {}){}", "(b ".repeat(depth), "b ".repeat(words), ")".repeat(depth));
+        fixture.search_within(&[query.as_bytes()], Budget::new(1_000_000)).map(|results| results.hits.len())
+    };
+    assert_eq!([search(2, 5), search(40, 5_000)], [Ok(0), Err(Error::OverBudget)]);
+}
+
+#[test]
+fn a_search_gives_way_while_it_is_interrupted() {
+    let mut fixture = Fixture::new("SCHEMA t TAG");
+    fixture.set(1, &[("t", b"a")]).unwrap();
+    let outcomes = [1, 0].map(|count| {
+        let budget = Budget { left: usize::MAX, interruptions: Some(Arc::new(count.into())) };
+        fixture.search_within(&[b"@t:{a}"], budget).map(|results| results.hits.len())
+    });
+    assert_eq!(outcomes, [Err(Error::Busy), Ok(1)]);
+}
+
+#[test]
+fn a_search_reports_that_a_hit_has_vanished() {
+    let mut fixture = Fixture::new("SCHEMA t TAG");
+    fixture.set(1, &[("t", b"a")]).unwrap();
+    let has_lost_hit =
+        |fixture: &mut Fixture| fixture.search_within(&[b"*"], Budget::new(1 << 32)).unwrap().has_lost_hit;
+    assert!(!has_lost_hit(&mut fixture));
+    fixture.keys.0.clear();
+    assert!(has_lost_hit(&mut fixture));
 }
