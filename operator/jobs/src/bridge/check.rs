@@ -82,7 +82,7 @@ async fn run_with(
     if bridge.report.borrow().keys_total == 0 {
         bridge.update_report(|report| report.keys_total = infos.iter().map(Info::keys).sum());
     }
-    check.check_features(&infos);
+    feature_warnings(&infos).for_each(|warning| check.warn(warning));
     if !topology.is_cluster {
         check.check_scripts(&infos).await?;
     }
@@ -180,34 +180,6 @@ impl Checker<'_> {
             self.warn("The source does not show its settings: add those that applications need to spec.config.".into());
         }
         Ok(())
-    }
-
-    fn check_features(&mut self, infos: &[Info]) {
-        let modules = infos.iter().flat_map(Info::modules).filter(|name| !BUILT_IN_MODULES.contains(name));
-        if let Some(modules) = format_list(modules) {
-            self.warn(format!(
-                "The source has modules, whose values stop the copy unless skipKeys covers them: {modules}."
-            ));
-        }
-        let used = || infos.iter().flat_map(Info::calls).map(|(name, _)| name);
-        if used().any(|name| name.starts_with("ft.")) {
-            self.warn(
-                "The source has run searches. Indexes are not copied, and FT commands are refused until the cut-over: \
-                 create the indexes again after it."
-                    .into(),
-            );
-        }
-        if let Some(unsupported) =
-            format_list(used().filter(|name| is_unsupported(name)).map(|name| name.to_uppercase().replace('|', " ")))
-        {
-            self.warn(format!(
-                "The source has run commands that Ringmaster lacks; check who sends them: {unsupported}."
-            ));
-        } else if used().next().is_none() {
-            self.warn(
-                "The source has no INFO commandstats: check that Ringmaster has the commands that you use.".into(),
-            );
-        }
     }
 
     fn check_policies(&mut self, info: &Info, ours: &[Summary]) {
@@ -356,6 +328,27 @@ impl Checker<'_> {
     }
 }
 
+fn feature_warnings(infos: &[Info]) -> impl Iterator<Item = String> {
+    let modules = format_list(infos.iter().flat_map(Info::modules).filter(|name| !BUILT_IN_MODULES.contains(name)));
+    let used = || infos.iter().flat_map(Info::calls).map(|(name, _)| name);
+    let unsupported = used().filter(|name| is_unsupported(name)).map(|name| name.to_uppercase().replace('|', " "));
+    let warnings = [
+        modules.map(|all| format!("The source has modules, whose values stop the copy unless skipKeys covers them: {all}.")),
+        used().any(|name| name.to_ascii_lowercase().starts_with("ft.")).then(|| {
+            "The source has run searches. Indexes are not copied, and FT commands are refused until the cut-over: create \
+             the indexes again after it."
+                .into()
+        }),
+        format_list(unsupported)
+            .map(|all| format!("The source has run commands that Ringmaster lacks; check who sends them: {all}.")),
+        used()
+            .next()
+            .is_none()
+            .then(|| "The source has no INFO commandstats: check that Ringmaster has the commands that you use.".into()),
+    ];
+    warnings.into_iter().flatten()
+}
+
 fn is_unsupported(name: &str) -> bool {
     let (command, subcommand) = name.split_once('|').unwrap_or((name, ""));
     let is_known = lookup(command.as_bytes())
@@ -372,4 +365,20 @@ pub(super) fn format_list<T: Ord + ToString>(items: impl IntoIterator<Item = T>)
         shown.push(format!("and {} more", all.len() - LISTED_MAX));
     }
     (!all.is_empty()).then(|| shown.join(", "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_source_that_has_run_searches_gets_the_warning_about_indexes() {
+        // Modules choose the case of their commands.
+        for (command, count) in [("get", 0), ("JSON.SET", 0), ("ft.search", 1), ("FT.SEARCH", 1)] {
+            let warnings =
+                Vec::from_iter(feature_warnings(&[Info::new(format!("cmdstat_{command}:calls=1").as_bytes())]));
+            assert_eq!(warnings.len(), count, "{warnings:?}");
+            assert!(warnings.iter().all(|warning| warning.contains("Indexes are not copied")));
+        }
+    }
 }
