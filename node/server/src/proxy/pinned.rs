@@ -177,7 +177,7 @@ pub(crate) async fn run(parts: Parts) -> Option<ResumedConnection> {
             () = sleep_or_pending(&mut forward.close_timer) => Event::Recheck,
             () = ring_changes(&mut rings) => Event::Recheck,
             ready = forward.stream.readable(), if forward.may_read() => Event::FromClient(ready),
-            ready = forward.stream.writable(), if !forward.to_client.is_empty() => Event::Ready(ready),
+            ready = forward.stream.writable(), if forward.may_write() => Event::Ready(ready),
             arrived = upstream::event(&mut forward.upstream, forward.to_client.len()) => Event::Upstream(arrived),
             arrived = former_event(&mut forward.overlap, unread_bytes) => Event::Former(arrived),
         };
@@ -306,7 +306,9 @@ impl PinnedConnection {
         if self.unread_bytes() >= BACKLOG_BYTES_MAX {
             self.overlap.iter_mut().for_each(Overlap::prolong);
         }
-        self.write();
+        if self.may_write() {
+            self.write();
+        }
         self.checkpoint();
         if self.should_resume(primary.as_ref().map(|(holder, ..)| *holder), is_quiet) {
             return ControlFlow::Break(());

@@ -12,7 +12,7 @@ use super::effects::{Effect, Request};
 use crate::proxy::connection_state::{LEAVING, ReplyMode};
 use crate::proxy::sidecar::{Handover, Sidecar, Ties, take_unexecuted};
 use crate::proxy::ticket::Snapshot;
-use crate::proxy::upstream::{Upstream, WITHDRAW};
+use crate::proxy::upstream::{BACKLOG_BYTES_MAX, Upstream, WITHDRAW};
 
 pub(super) struct WithSidecar {
     sidecar: Rc<Sidecar>,
@@ -57,6 +57,13 @@ impl PinnedConnection {
         self.sidecar.is_some()
             && !self.is_input_closed
             && (self.blocking_request().is_some() || self.temporary.is_none() && self.must_stop())
+    }
+
+    /// Whether there is output that need not wait. A reply waits for the primary's report, because no `Ack` could follow
+    /// it yet, and a crash would then close the connection.
+    pub(super) fn may_write(&self) -> bool {
+        let awaits_ticket = self.awaits_report && self.sidecar.is_some() && self.upstream.is_some();
+        !self.to_client.is_empty() && (!awaits_ticket || self.to_client.len() >= BACKLOG_BYTES_MAX)
     }
 
     pub(super) fn is_carrying(&self) -> bool {
