@@ -16,11 +16,12 @@ mod position;
 mod session;
 #[cfg(test)]
 mod tests;
+pub mod trunk;
 
 use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Once};
+use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
 use std::time::Duration;
 
 use dial::Dialer;
@@ -199,6 +200,10 @@ impl Relay {
         };
         Ok(timeout(DIAL_TIMEOUT, dial).await.inspect_err(give_up)?)
     }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn increment(counter: &AtomicU64) {

@@ -292,7 +292,7 @@ impl State {
     fn write_directly(&mut self, kind: Kind, bytes: &[u8]) -> usize {
         let ClientStream::Plain(socket) = &self.stream else { return 0 };
         let chunks = bytes.get(..DIRECT_BYTES_MAX).unwrap_or(bytes).chunks(CHUNK_BYTES_MAX);
-        let frames: Vec<_> = chunks.map(|chunk| (kind.header(chunk), chunk)).collect();
+        let frames: Vec<_> = chunks.map(|chunk| (kind.header(chunk.len()), chunk)).collect();
         let parts = frames.iter().flat_map(|(header, chunk)| [&header[..], chunk]);
         let slices: Vec<_> = std::iter::once(&self.output[..]).chain(parts).map(IoSlice::new).collect();
         let mut written = socket.try_write_vectored(&slices).unwrap_or(0);
