@@ -4,6 +4,7 @@
 //! registry also sums the memory that clients hold, and chooses which clients to close when the sum is too large.
 
 mod listing;
+mod trunks;
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -39,6 +40,8 @@ pub(crate) struct Registry {
     count: AtomicUsize,
     forwarded: AtomicUsize,
     clients: Mutex<BTreeMap<u64, Arc<Client>>>,
+    /// How many connections have arrived through trunks.
+    tunnels: AtomicUsize,
     /// The connection that serves each pinned client of another member, by the id that the client has there.
     pinned: Mutex<BTreeMap<u64, u64>>,
     memory: Arc<Memory>,
@@ -100,6 +103,10 @@ impl Registry {
     /// `maxclients` on the other member, so it is exempt here, for up to `forwarded_max` connections.
     pub(crate) fn mark_forwarded(&self, client: &Client, origin: SocketAddr, forwarded_max: usize) {
         client.addr.set_origin(origin);
+        self.exempt(client, forwarded_max);
+    }
+
+    fn exempt(&self, client: &Client, forwarded_max: usize) {
         let is_possible = self.forwarded.load(Ordering::Relaxed) < forwarded_max;
         if is_possible && !client.is_limit_exempt.swap(true, Ordering::Relaxed) {
             self.forwarded.fetch_add(1, Ordering::Relaxed);
@@ -160,9 +167,14 @@ impl Registry {
         self.clients.lock().get(&id).cloned()
     }
 
-    /// All clients, in the order in which they connected.
+    /// All clients but trunks, in the order in which they connected.
     pub(crate) fn all(&self) -> Vec<Arc<Client>> {
-        self.clients.lock().values().cloned().collect()
+        self.clients.lock().values().filter(|client| !client.is_trunk.load(Ordering::Relaxed)).cloned().collect()
+    }
+
+    /// Closes the clients and trunks of a port.
+    pub(crate) fn close_all_at(&self, port: u16) {
+        self.clients.lock().values().filter(|client| client.laddr.port() == port).for_each(|it| it.request_close());
     }
 
     pub(crate) fn totals(&self) -> ClientTotals {
@@ -276,6 +288,8 @@ pub(crate) struct Client {
     pub(crate) is_unlisted: AtomicBool,
     /// The client has a sidecar, at this member or at the one that forwards its requests.
     pub(crate) has_sidecar: AtomicBool,
+    /// The connection only carries those of a sidecar's clients.
+    is_trunk: AtomicBool,
     /// The slots of the node at which a cluster client has reached its sidecar. It is told only about their keys.
     pub(crate) node_slots: OnceLock<SlotRange>,
     /// The client's sidecar can move it to another member, so a retired member need not close its connection.
@@ -405,6 +419,7 @@ impl Client {
             at_proxy_port: AtomicBool::new(false),
             is_unlisted: AtomicBool::new(false),
             has_sidecar: AtomicBool::new(false),
+            is_trunk: AtomicBool::new(false),
             node_slots: OnceLock::new(),
             can_move: AtomicBool::new(false),
             is_limit_exempt: AtomicBool::new(false),
