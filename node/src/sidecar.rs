@@ -2,7 +2,7 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,10 +15,10 @@ use clap::Parser;
 use ringmaster_ring::MEMCACHED_PORT;
 use ringmaster_runtime::log::LogFormat;
 use ringmaster_runtime::stats::{Sample, SampleValue, by_reason, gauge};
-use ringmaster_sidecar::{Counters, Loss, Target};
+use ringmaster_sidecar::{Counters, Loss, Target, unix_socket};
 use ringmaster_tls::ClientFiles;
 use rustls::ClientConfig;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
@@ -48,6 +48,9 @@ pub(crate) struct Sidecar {
     /// Show cluster clients one node that answers for all keys. Most of their requests then take a second hop.
     #[arg(long)]
     one_node: bool,
+    /// Also listen at a Unix socket in this folder for each local port, such as `6379.sock`. Any user may connect to it.
+    #[arg(long, value_name = "FOLDER")]
+    sockets: Option<PathBuf>,
     /// The port for `/readyz` and `/metrics`, on all addresses. 0 disables it.
     #[arg(long, default_value_t = ringmaster_ring::SIDECAR_HTTP_PORT)]
     http_port: u16,
@@ -106,10 +109,11 @@ impl Sidecar {
                 ![PROXY_PORT, MEMCACHED_PORT].iter().any(|it| target.ends_with(&format!(":{it}")));
             let listeners = listen_locally(local_port, has_cluster_clients && !self.one_node)
                 .with_context(|| format!("local port {local_port}"))?;
+            let unix = self.sockets.as_deref().map(|folder| listen_in_folder(folder, local_port)).transpose()?;
             tracing::info!(tls = tls.is_some(), "relaying localhost:{local_port} to {target}");
             let address = Box::new(move || Some(target.clone()));
             let target = Target { address, is_service: true, tls: tls.clone(), is_plain: false };
-            tokio::spawn(ringmaster_sidecar::serve(listeners, target, Arc::clone(&counters)));
+            tokio::spawn(ringmaster_sidecar::serve(listeners, unix, target, Arc::clone(&counters)));
         }
         if self.http_port != 0 {
             let addresses = [Ipv6Addr::UNSPECIFIED.into(), Ipv4Addr::UNSPECIFIED.into()];
@@ -144,6 +148,13 @@ fn listen_locally(port: u16, as_nodes: bool) -> io::Result<Vec<TcpListener>> {
     Ok(listeners)
 }
 
+/// The application's container may have another user.
+fn listen_in_folder(folder: &Path, port: u16) -> anyhow::Result<UnixListener> {
+    let path = folder.join(format!("{port}.sock"));
+    let listener = unix_socket::listen(&path, Some(0o666)).and_then(UnixListener::from_std);
+    listener.with_context(|| format!("--sockets: cannot listen at {}", path.display()))
+}
+
 /// Reads the files, and again whenever they change. Invalid files never replace valid ones.
 fn follow_tls_files(folder: PathBuf) -> anyhow::Result<watch::Receiver<Arc<ClientConfig>>> {
     ensure!(folder.is_dir(), "--tls {}: there is no such folder", folder.display());
@@ -174,7 +185,9 @@ fn router(counters: Arc<Counters>) -> Router {
     Router::new().route("/readyz", get(|| async { "ok\n" })).route("/metrics", get(metrics))
 }
 
-fn samples(Counters { accepted, open, plain, moved, resumed, lost, unreachable, .. }: &Counters) -> Vec<Sample> {
+fn samples(
+    Counters { accepted, open, plain, trunks, moved, resumed, lost, unreachable, .. }: &Counters,
+) -> Vec<Sample> {
     let load = |count: &AtomicU64| count.load(Ordering::Relaxed);
     let counter = |name, help, count| Sample { name, help, value: SampleValue::Counter(load(count)) };
     vec![
@@ -184,6 +197,7 @@ fn samples(Counters { accepted, open, plain, moved, resumed, lost, unreachable, 
             "Open connections that are only copied, and end with their member",
             load(plain) as f64,
         ),
+        gauge("trunks", "Open sockets to members, which the connections share", load(trunks) as f64),
         counter("connections_accepted", "Connections that the application has opened", accepted),
         counter("moves", "Connections moved to another member in planned work, or to their primary", moved),
         counter("resumptions", "Connections offered to another member after theirs was lost", resumed),

@@ -30,7 +30,7 @@ impl LocalProxy {
         let (member, newest) = watch::channel(None);
         let address = Box::new(move || newest.borrow().map(|port: u16| format!("{HOST}:{port}")));
         let target = Target { address, is_service: false, tls: None, is_plain: !keeps_connections };
-        let accepting = tokio::spawn(ringmaster_sidecar::serve(vec![listener], target, Arc::default()));
+        let accepting = tokio::spawn(ringmaster_sidecar::serve(vec![listener], None, target, Arc::default()));
         Ok(Self { port, member, accepting })
     }
 

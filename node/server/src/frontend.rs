@@ -12,4 +12,3 @@ pub(crate) mod ring_updates;
 pub(crate) mod sentinel;
 mod sidecar;
 mod trunk;
-mod unix_socket;

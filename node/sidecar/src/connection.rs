@@ -14,6 +14,7 @@ use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -99,10 +100,10 @@ enum Outcome {
 }
 
 /// Serves a connection until the application or a member closes it, or until it cannot be resumed.
-pub(crate) async fn run(relay: &Relay, application: TcpStream, link: Link) -> io::Result<()> {
+pub(crate) async fn run(relay: &Relay, application: TcpStream, address: SocketAddr, link: Link) {
     let mut connection = Connection {
         relay,
-        address: application.local_addr()?,
+        address,
         application,
         to_application: Output::default(),
         is_input_closed: false,
@@ -135,7 +136,6 @@ pub(crate) async fn run(relay: &Relay, application: TcpStream, link: Link) -> io
         }
     }
     Box::pin(connection.close()).await;
-    Ok(())
 }
 
 impl Connection<'_> {
@@ -163,8 +163,8 @@ impl Connection<'_> {
                 silence_max = members.until_doubted(process) => silence_max,
             };
             self.relay.dialer.forget_home(self.address);
-            (self.is_doubted, self.link.was_heard) = (true, false);
-            self.link.send(Kind::Ping, &[]);
+            self.is_doubted = true;
+            self.link.ping();
             match timeout(silence_max, poll_fn(|cx| self.poll(cx))).await {
                 Ok(outcome) => return outcome,
                 Err(_) if self.link.was_heard => {}
@@ -206,8 +206,8 @@ impl Connection<'_> {
                 return if self.link.is_broken() { Err(io::ErrorKind::BrokenPipe.into()) } else { Ok(false) };
             }
         }
-        let Self { link, session, to_application, memory, .. } = self;
-        link.limit_to(memory);
+        let Self { relay, link, session, to_application, memory, .. } = self;
+        link.limit_to(memory, relay.counters.open.load(Ordering::Relaxed));
         let received = link.poll_receive(cx, |kind, payload| session.receive(kind, payload, to_application.end()))?;
         Ok(received.is_ready())
     }
@@ -246,6 +246,7 @@ impl Connection<'_> {
         }
         if std::mem::take(&mut self.session.should_move) && !is_open {
             relay.dialer.forget_home(self.address);
+            self.link.withdraw_trunk();
             let ticket_bytes = self.session.expected_ticket_bytes();
             self.next = Next::Dialing(Box::pin(async move {
                 let large_bytes = u32::try_from(ticket_bytes).ok().filter(|_| ticket_bytes > SMALL_BYTES);

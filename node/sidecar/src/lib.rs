@@ -1,7 +1,9 @@
 //! The relay that keeps an application's connections while members are replaced or lost (ADR 0050).
 //!
-//! In: connections on a local port, and the address of a Service. It opens a link to a member for each connection, and
-//! copies bytes in [`frames`]. It understands no cache protocol: the members tell it when to move a connection, and
+//! In: connections on a local port, and the address of a Service. It opens a link to a member for each connection, in
+//! a [`trunk`] that many links share, and copies bytes in [`frames`].
+//!
+//! It understands no cache protocol: the members tell it when to move a connection, and
 //! decide whether one can be resumed. The sidecar, `port-forward` and the playground all run this relay.
 
 mod connection;
@@ -17,6 +19,8 @@ mod session;
 #[cfg(test)]
 mod tests;
 pub mod trunk;
+mod trunks;
+pub mod unix_socket;
 
 use std::io;
 use std::net::SocketAddr;
@@ -31,9 +35,10 @@ use members::Members;
 use nodes::Node;
 use ringmaster_tls::keys::begins_with_tls;
 use rustls::ClientConfig;
-use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
+use trunks::Trunks;
 
 const BACKLOG: u32 = 4_096;
 /// How long a request waits for a member to accept a link. Then its connection is closed.
@@ -65,6 +70,7 @@ pub struct Counters {
     /// How many connections are open, and how many of those are only copied.
     pub open: AtomicU64,
     pub plain: AtomicU64,
+    pub trunks: AtomicU64,
     pub moved: AtomicU64,
     /// Connections that lost their member, and were offered to another one.
     pub resumed: AtomicU64,
@@ -114,12 +120,14 @@ pub fn listen_as_nodes(port: u16) -> io::Result<Vec<TcpListener>> {
     nodes::COUNTS.into_iter().flat_map(Node::all).map(|(node, _)| listen((node.ip(), port).into())).collect()
 }
 
-/// Relays the connections of `listeners` until the future is dropped. Open connections outlive it.
-pub async fn serve(listeners: Vec<TcpListener>, target: Target, counters: Arc<Counters>) {
+/// Relays the connections of `listeners` until the future is dropped. Open connections outlive it. Those of `unix` count
+/// as the first listener's.
+pub async fn serve(listeners: Vec<TcpListener>, unix: Option<UnixListener>, target: Target, counters: Arc<Counters>) {
     let is_plain = target.is_plain;
-    let mut addresses = listeners.iter().filter_map(|listener| listener.local_addr().ok());
-    let dialer = Dialer::new(target, addresses.any(|address| Node::at(address.ip()).is_some()));
-    let members = Members::default();
+    let listeners: Vec<_> = listeners.into_iter().filter_map(|it| Some((it.local_addr().ok()?, it))).collect();
+    let members = Arc::<Members>::default();
+    let trunks = Trunks::new(Arc::clone(&members), Arc::clone(&counters));
+    let dialer = Dialer::new(target, trunks, listeners.iter().any(|(address, _)| Node::at(address.ip()).is_some()));
     let moves = Semaphore::new(MOVES_MAX);
     let idle_dials = Semaphore::new(IDLE_DIALS_MAX);
     let moving_tickets = Semaphore::new(memory::MOVING_TICKETS_BYTES_MAX);
@@ -133,13 +141,22 @@ pub async fn serve(listeners: Vec<TcpListener>, target: Target, counters: Arc<Co
         is_plain,
         refusal: Once::new(),
     });
-    tokio::join!(join_all(listeners.iter().map(|listener| relay.accept(listener))), relay.members.watch(&relay.dialer));
+    let at_ports = listeners.iter().map(|(address, listener)| relay.accept(*address, || accept_at_port(listener)));
+    let at_path =
+        unix.iter().zip(&listeners).map(|(it, (address, _))| relay.accept(*address, || unix_socket::accept(it)));
+    tokio::join!(join_all(at_ports), join_all(at_path), relay.members.watch(&relay.dialer));
+}
+
+async fn accept_at_port(listener: &TcpListener) -> io::Result<TcpStream> {
+    let (application, _) = listener.accept().await?;
+    application.set_nodelay(true)?;
+    Ok(application)
 }
 
 /// What the connections to one target share.
 struct Relay {
     dialer: Dialer,
-    members: Members,
+    members: Arc<Members>,
     moves: Semaphore,
     /// One permit for each byte.
     moving_tickets: Semaphore,
@@ -151,10 +168,14 @@ struct Relay {
 }
 
 impl Relay {
-    async fn accept(self: &Arc<Self>, listener: &TcpListener) {
+    async fn accept<F: Future<Output = io::Result<TcpStream>>>(
+        self: &Arc<Self>,
+        address: SocketAddr,
+        accept: impl Fn() -> F,
+    ) {
         loop {
-            match listener.accept().await {
-                Ok((application, _)) => drop(tokio::spawn(Arc::clone(self).serve(application))),
+            match accept().await {
+                Ok(application) => drop(tokio::spawn(Arc::clone(self).serve(application, address))),
                 Err(error) => {
                     tracing::warn!(%error, "a connection could not be accepted");
                     tokio::time::sleep(ACCEPT_PAUSE).await;
@@ -163,22 +184,23 @@ impl Relay {
         }
     }
 
-    async fn serve(self: Arc<Self>, application: TcpStream) {
+    async fn serve(self: Arc<Self>, application: TcpStream, address: SocketAddr) {
         increment(&self.counters.accepted);
         let _open = Gauge::raise(&self.counters.open);
-        if let Err(error) = self.relay(application).await {
+        if let Err(error) = self.relay(application, address).await {
             tracing::debug!(%error, "a connection has ended");
         }
     }
 
-    async fn relay(&self, application: TcpStream) -> io::Result<()> {
-        application.set_nodelay(true)?;
+    async fn relay(&self, application: TcpStream, address: SocketAddr) -> io::Result<()> {
         // No member can read frames inside the application's own TLS session.
         let has_own_tls = !self.is_plain && begins_with_tls(&application).await;
         if !self.is_plain && !has_own_tls {
-            let address = application.local_addr()?;
-            if let Ok(link) = self.in_time(self.dialer.link(Greeting::new(Purpose::Serve, address))).await? {
-                return Box::pin(connection::run(self, application, link)).await;
+            let greeting = Greeting::new(Purpose::Serve, address);
+            // Each step is boxed, so that an open connection holds only the memory of its current one.
+            if let Ok(link) = Box::pin(self.in_time(self.dialer.link(greeting))).await? {
+                Box::pin(connection::run(self, application, address, link)).await;
+                return Ok(());
             }
             self.refusal.call_once(|| {
                 tracing::warn!("connections are only copied: the server is too old, or full, or needs --tls");

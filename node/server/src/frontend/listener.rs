@@ -3,7 +3,7 @@
 
 use std::cell::RefCell;
 use std::io;
-use std::net::{IpAddr, SocketAddr, TcpListener as SharedListener};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4, TcpListener as SharedListener};
 use std::os::unix::net::UnixListener as SharedUnixListener;
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -18,6 +18,7 @@ use ringmaster_runtime::batch;
 use ringmaster_runtime::env::boot_now;
 use ringmaster_runtime::heap::{Purger, collect_on_request};
 use ringmaster_runtime::memory::defrag;
+use ringmaster_sidecar::unix_socket;
 use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener};
 use tokio::runtime::{Builder, LocalOptions};
@@ -26,7 +27,7 @@ use tokio::task::{spawn_local, yield_now};
 
 use super::connection::Connection;
 use super::ports::ProtocolPorts;
-use super::{handshake, over_limit, ring_updates, unix_socket};
+use super::{handshake, over_limit, ring_updates};
 use crate::net::stream::ClientStream;
 use crate::proxy::source;
 use crate::state::command_log::Stopwatch;
@@ -43,7 +44,9 @@ use crate::state::wake::Waiters;
 use crate::state::{Shared, ring_config, tracking};
 
 /// How many connections may wait in the kernel to be accepted.
-pub(super) const BACKLOG: u32 = 1_024;
+const BACKLOG: u32 = 1_024;
+/// Stands for both ends of a connection to the Unix socket, which have no address.
+const UNIX_ADDRESS: SocketAddr = SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::LOCALHOST, 0));
 /// How many connections a thread accepts before it yields to its existing ones.
 const ACCEPTS_PER_TURN: u32 = 16;
 /// How many tracked keys (client-side caching) a thread scans before it yields to its connections.
@@ -105,7 +108,8 @@ pub fn start(config: ServeConfig, shared: Arc<Shared>) -> Result<ServeHandle, Se
         drop(listen_shared(address).map_err(|source| ServeError::Listen { address, source })?);
     }
     let unix = config.unix_socket.as_ref().map(|socket| {
-        unix_socket::listen(socket).map_err(|source| ServeError::ListenAtPath { path: socket.path.clone(), source })
+        unix_socket::listen(&socket.path, socket.mode)
+            .map_err(|source| ServeError::ListenAtPath { path: socket.path.clone(), source })
     });
     let unix = unix.transpose()?;
     let count = config.threads.max(1);
@@ -386,7 +390,8 @@ async fn accept_all(thread: &Rc<Thread>, listener: Option<&TcpListener>, at_prox
 
 async fn accept_at_path(thread: &Rc<Thread>, listener: Option<&UnixListener>) {
     let Some(listener) = listener else { return };
-    accept_with(|| unix_socket::accept(listener), |stream, peer| spawn_connection(thread, stream, peer, false)).await;
+    let accept = || async { Ok((unix_socket::accept(listener).await?, UNIX_ADDRESS)) };
+    accept_with(accept, |stream, peer| spawn_connection(thread, stream, peer, false)).await;
 }
 
 pub(crate) async fn accept_each(listener: &TcpListener, take: impl Fn(TcpStream, SocketAddr)) {
@@ -417,7 +422,7 @@ where
 
 /// Configures a socket and registers its client. Returns `None` if the connection limit is reached.
 pub(crate) fn admit(thread: &Thread, stream: &TcpStream, peer: SocketAddr) -> Option<Registration> {
-    let local = if peer == unix_socket::ADDRESS { peer } else { stream.local_addr().ok()? };
+    let local = if peer == UNIX_ADDRESS { peer } else { stream.local_addr().ok()? };
     // Errors are ignored: the connection works without these options, only more slowly.
     let _ = stream.set_nodelay(true);
     let keepalive_s = thread.limits().keepalive_s;

@@ -1,23 +1,22 @@
-//! Listens on a Unix socket. Its connections are then served like those of the client port.
+//! Listens on a Unix socket, for a sidecar or a standalone server. Its connections are then served like those of a port.
 
 use std::fs::{self, Permissions};
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::os::unix::net::UnixListener as SharedListener;
+use std::path::Path;
 
 use socket2::{Domain, SockAddr, Socket, Type};
 use tokio::net::{TcpStream, UnixListener};
 
-use super::listener::BACKLOG;
-use crate::state::options::UnixSocket;
+use crate::BACKLOG;
 
-/// Stands for both ends of a connection, which have no address.
-pub(super) const ADDRESS: SocketAddr = SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::LOCALHOST, 0));
-
-/// Opens one listening socket for all threads. It replaces the socket that an earlier process has left.
-pub(super) fn listen(UnixSocket { path, mode }: &UnixSocket) -> io::Result<SharedListener> {
+/// Opens a listening socket with these permissions. It replaces the socket that an earlier process has left.
+///
+/// # Errors
+/// The path is too long, is taken by another kind of file, or cannot be written.
+pub fn listen(path: &Path, mode: Option<u32>) -> io::Result<SharedListener> {
     if path.symlink_metadata().is_ok_and(|metadata| metadata.file_type().is_socket()) {
         fs::remove_file(path)?;
     }
@@ -30,7 +29,10 @@ pub(super) fn listen(UnixSocket { path, mode }: &UnixSocket) -> io::Result<Share
 }
 
 /// A `TcpStream` reads and writes any stream socket. Only its addresses and TCP's options fail.
-pub(super) async fn accept(listener: &UnixListener) -> io::Result<(TcpStream, SocketAddr)> {
+///
+/// # Errors
+/// File descriptors have run out.
+pub async fn accept(listener: &UnixListener) -> io::Result<TcpStream> {
     let (stream, _) = listener.accept().await?;
-    Ok((TcpStream::from_std(OwnedFd::from(stream.into_std()?).into())?, ADDRESS))
+    TcpStream::from_std(OwnedFd::from(stream.into_std()?).into())
 }
