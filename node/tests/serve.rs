@@ -50,6 +50,7 @@ mod sidecar_receipts;
 mod sidecar_seeking;
 mod sidecar_sessions;
 mod sidecar_site;
+mod sidecar_trunks;
 mod stable_addresses;
 mod statistics;
 mod tls;

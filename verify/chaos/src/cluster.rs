@@ -2,6 +2,8 @@
 
 use std::io::{self, BufReader, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -120,13 +122,16 @@ impl Cluster {
     }
 
     pub fn connect_to(&self, address: SocketAddr) -> anyhow::Result<Connection> {
-        let socket = TcpStream::connect(address)?;
-        socket.set_nodelay(true)?;
+        let sidecar = self.sidecars.as_ref().and_then(|sidecars| sidecars.at(address.port()));
+        let socket = match sidecar.filter(|_| address == localhost(address.port()) && rand::random()) {
+            // A `TcpStream` reads and writes any stream socket.
+            Some(sidecar) => OwnedFd::from(UnixStream::connect(&sidecar.path)?).into(),
+            None => TcpStream::connect(address).and_then(|socket| socket.set_nodelay(true).map(|()| socket))?,
+        };
         socket.set_read_timeout(Some(HANG_TIMEOUT))?;
         socket.set_write_timeout(Some(HANG_TIMEOUT))?;
         let plain = socket.try_clone()?;
-        let is_sidecar = self.sidecars.as_ref().is_some_and(|sidecars| sidecars.listen_at(address.port()));
-        let stream: Box<dyn Stream> = match self.tls.as_ref().filter(|_| !is_sidecar) {
+        let stream: Box<dyn Stream> = match self.tls.as_ref().filter(|_| sidecar.is_none()) {
             Some(tls) => {
                 Box::new(StreamOwned::new(ClientConnection::new(Arc::clone(tls), TLS_NAME.try_into()?)?, plain))
             }

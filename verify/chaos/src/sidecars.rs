@@ -31,8 +31,8 @@ impl Sidecars {
         }
     }
 
-    pub fn listen_at(&self, port: u16) -> bool {
-        self.all().iter().any(|sidecar| sidecar.port == port)
+    pub fn at(&self, port: u16) -> Option<&Sidecar> {
+        self.all().into_iter().find(|sidecar| sidecar.port == port)
     }
 
     pub fn sum(&self, count: fn(&Counters) -> &AtomicU64) -> u64 {
