@@ -3,8 +3,9 @@
 //! The chart's `sidecar-injection.yaml` builds the same container.
 
 use k8s_openapi::api::core::v1::{
-    ConfigMapProjection, Container, ContainerPort, ExecAction, KeyToPath, PodSpec, Probe, ProjectedVolumeSource,
-    ResourceRequirements, SeccompProfile, SecretProjection, SecurityContext, Volume, VolumeMount, VolumeProjection,
+    ConfigMapProjection, Container, ContainerPort, EmptyDirVolumeSource, ExecAction, KeyToPath, PodSpec, Probe,
+    ProjectedVolumeSource, ResourceRequirements, SeccompProfile, SecretProjection, SecurityContext, Volume,
+    VolumeMount, VolumeProjection,
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use kube::ResourceExt;
@@ -14,9 +15,11 @@ use crate::build::restricted_container;
 use crate::crd::CacheCluster;
 use crate::names::{CLIENT_PORT, PROXY_PORT};
 
-/// The name of the container, of its port, and of its volume.
+/// The name of the container, of its port, and of its volume for TLS.
 const NAME: &str = "ringmaster";
 const TLS_FOLDER: &str = "/etc/ringmaster/tls";
+const SOCKETS_VOLUME: &str = "ringmaster-sockets";
+const SOCKETS_FOLDER: &str = "/run/ringmaster";
 
 /// What a sidecar connects to.
 #[derive(Debug)]
@@ -38,6 +41,8 @@ pub struct Fit<'a> {
     pub limits: &'a [(String, String)],
     /// Without it, the user is the pod's, or else the image's.
     pub run_as_user: Option<i64>,
+    /// The application's containers that connect through Unix sockets.
+    pub socket_users: &'a [String],
 }
 
 /// The fields to merge into the application's pod.
@@ -52,24 +57,32 @@ pub fn pod_fields(upstream: &Upstream<'_>, fit: &Fit<'_>) -> PodSpec {
         (bucket.is_some() || cluster.spec.memcached).then_some(MEMCACHED_PORT),
     ];
     let routes = ports.into_iter().flatten().map(|port| format!("{host}:{port}"));
-    let volume = tls_volume(upstream);
-    let tls = volume.as_ref().map(|_| format!("--tls={TLS_FOLDER}"));
-    let mount = VolumeMount { name: NAME.to_owned(), mount_path: TLS_FOLDER.to_owned(), ..VolumeMount::default() };
+    let tls = tls_volume(upstream).map(|volume| (volume, "tls", TLS_FOLDER));
+    let sockets = (!fit.socket_users.is_empty()).then(|| (sockets_volume(), "sockets", SOCKETS_FOLDER));
+    let folders: Vec<_> = tls.into_iter().chain(sockets).collect();
+    let options = folders.iter().map(|(_, option, folder)| format!("--{option}={folder}"));
+    let mounts = folders.iter().map(|(volume, _, folder)| mount(&volume.name, folder));
     let container = Container {
-        args: Some(std::iter::once("sidecar".to_owned()).chain(tls).chain(routes).collect()),
-        volume_mounts: volume.as_ref().map(|_| vec![mount]),
+        args: Some(std::iter::once("sidecar".to_owned()).chain(options).chain(routes).collect()),
+        volume_mounts: (!folders.is_empty()).then(|| mounts.collect()),
         ..container(fit)
+    };
+    let socket_user = |name: &String| Container {
+        name: name.clone(),
+        volume_mounts: Some(vec![mount(SOCKETS_VOLUME, SOCKETS_FOLDER)]),
+        ..Container::default()
     };
     PodSpec {
         init_containers: Some(vec![container]),
-        volumes: volume.map(|volume| vec![volume]),
+        containers: fit.socket_users.iter().map(socket_user).collect(),
+        volumes: (!folders.is_empty()).then(|| folders.into_iter().map(|(volume, ..)| volume).collect()),
         image_pull_secrets: Some(cluster.spec.image_pull_secrets.clone()).filter(|secrets| !secrets.is_empty()),
         ..PodSpec::default()
     }
 }
 
 /// It has no liveness probe, and by default no CPU limit: a restart or a pause would hit every connection of the pod.
-fn container(&Fit { image, requests, limits, run_as_user }: &Fit<'_>) -> Container {
+fn container(&Fit { image, requests, limits, run_as_user, socket_users: _ }: &Fit<'_>) -> Container {
     let port = i32::from(SIDECAR_HTTP_PORT);
     // Istio would lead an HTTP probe through its proxy, which may start only after this container.
     let command = ["/ringmaster-node", "health", "--http-port", &port.to_string()].map(str::to_owned);
@@ -98,6 +111,16 @@ fn container(&Fit { image, requests, limits, run_as_user }: &Fit<'_>) -> Contain
         security_context: Some(SecurityContext { seccomp_profile, run_as_user, ..restricted_container() }),
         ..Container::default()
     }
+}
+
+fn mount(volume: &str, folder: &str) -> VolumeMount {
+    VolumeMount { name: volume.to_owned(), mount_path: folder.to_owned(), ..VolumeMount::default() }
+}
+
+/// The cluster autoscaler does not evict a pod whose `emptyDir` is on a disk.
+fn sockets_volume() -> Volume {
+    let empty_dir = Some(EmptyDirVolumeSource { medium: Some("Memory".to_owned()), ..Default::default() });
+    Volume { name: SOCKETS_VOLUME.to_owned(), empty_dir, ..Volume::default() }
 }
 
 /// The volume is projected, because a second patch replaces its sources whole. It never has the members' key.

@@ -38,6 +38,9 @@ pub(crate) struct Sidecar {
     /// The sidecar's user, such as 65532. A pod with `runAsUser: 0` needs it, because the sidecar does not run as root.
     #[arg(long, value_name = "UID", value_parser = clap::value_parser!(i64).range(1..))]
     run_as_user: Option<i64>,
+    /// Give these containers of the application a Unix socket for each port, such as /run/ringmaster/6379.sock.
+    #[arg(long, value_name = "CONTAINER", value_delimiter = ',')]
+    sockets_for: Vec<String>,
 }
 
 fn parse_amount(text: &str) -> anyhow::Result<(String, String)> {
@@ -85,7 +88,7 @@ async fn check_authorities(client: &Client, cluster: &CacheCluster) -> anyhow::R
 }
 
 fn patch(cluster: &CacheCluster, is_bucket: bool, options: &Sidecar) -> anyhow::Result<String> {
-    let Sidecar { name, image, requests, limits, run_as_user, .. } = options;
+    let Sidecar { name, image, requests, limits, run_as_user, sockets_for, .. } = options;
     let ca_config_map = options.ca_config_map.as_deref();
     let tls_secret = options.tls_secret.as_deref();
     ensure!(
@@ -104,10 +107,10 @@ fn patch(cluster: &CacheCluster, is_bucket: bool, options: &Sidecar) -> anyhow::
         None => anyhow::bail!("the members are older than 0.4.0: {UPGRADE_STEP}"),
     };
     let upstream = Upstream { cluster, bucket: is_bucket.then_some(name), ca_config_map, tls_secret };
-    let fit = Fit { image, requests, limits, run_as_user: *run_as_user };
+    let fit = Fit { image, requests, limits, run_as_user: *run_as_user, socket_users: sockets_for };
     let mut fields = serde_json::to_value(pod_fields(&upstream, &fit))?;
     // The type always has this field, and an empty list would replace the application's containers.
-    fields.as_object_mut().and_then(|fields| fields.remove("containers"));
+    fields.as_object_mut().filter(|_| sockets_for.is_empty()).and_then(|fields| fields.remove("containers"));
     Ok(serde_yaml::to_string(&json!({"spec": {"template": {"spec": fields}}}))?)
 }
 
@@ -148,6 +151,19 @@ mod tests {
         let amounts = json!({"cpu": "1", "memory": "256Mi"});
         assert_eq!(fitted["resources"], json!({"requests": amounts, "limits": amounts}));
         assert_eq!(fitted["securityContext"]["runAsUser"], 65532);
+    }
+
+    #[test]
+    fn the_named_containers_share_the_folder_of_the_sockets() {
+        let pod = pod(json!({}), 15, "main --sockets-for web,worker").unwrap();
+        let mounts = json!([{"name": "ringmaster-sockets", "mountPath": "/run/ringmaster"}]);
+        assert_eq!(
+            pod["containers"],
+            Value::from_iter(["web", "worker"].map(|it| json!({"name": it, "volumeMounts": mounts})))
+        );
+        assert_eq!(pod["initContainers"][0]["volumeMounts"], mounts);
+        assert_eq!(pod["initContainers"][0]["args"][1], "--sockets=/run/ringmaster");
+        assert_eq!(pod["volumes"], json!([{"name": "ringmaster-sockets", "emptyDir": {"medium": "Memory"}}]));
     }
 
     #[test]
