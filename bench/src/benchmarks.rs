@@ -29,7 +29,7 @@ pub(crate) struct Benchmark {
     pub(crate) run: fn(&Bench<'_>) -> anyhow::Result<Vec<Measure>>,
 }
 
-pub(crate) const BENCHMARKS: [Benchmark; 37] = [
+pub(crate) const BENCHMARKS: [Benchmark; 38] = [
     Benchmark { name: "strings", is_default: true, run: cpu::strings },
     Benchmark { name: "commands", is_default: true, run: cpu::commands },
     Benchmark { name: "valkey-benchmark", is_default: true, run: generators::valkey_benchmark },
@@ -62,6 +62,7 @@ pub(crate) const BENCHMARKS: [Benchmark; 37] = [
     Benchmark { name: "lua", is_default: false, run: lua::run },
     Benchmark { name: "tls", is_default: false, run: tls::run },
     Benchmark { name: "sidecar", is_default: false, run: sidecar::run },
+    Benchmark { name: "trunks", is_default: false, run: one_address::trunks::run },
     Benchmark { name: "compression", is_default: false, run: compression::run },
     Benchmark { name: "serial-share", is_default: false, run: serial_share::run },
     Benchmark { name: "wakeups", is_default: false, run: wakeups::run },

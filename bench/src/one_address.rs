@@ -3,6 +3,7 @@
 
 mod cluster_client;
 mod deployment;
+pub(crate) mod trunks;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::{Child, Command, Stdio};

@@ -76,6 +76,7 @@ pub(super) struct Deployment {
     /// The processes whose CPU time is measured. The playground, which stands in for Kubernetes, and the sidecar are left
     /// out.
     pids: Vec<u32>,
+    sidecar_pid: Option<u32>,
     entries: Vec<(Entry, u16)>,
     /// The ports of the primaries that reply before their replica has a write.
     asynchronous: Vec<u16>,
@@ -117,6 +118,10 @@ impl Deployment {
 
     pub(super) fn cpu_ns(&self) -> anyhow::Result<u64> {
         self.pids.iter().map(|pid| cpu_ns(*pid)).sum()
+    }
+
+    pub(super) fn sidecar_cpu_ns(&self) -> anyhow::Result<u64> {
+        self.sidecar_pid.map_or(Ok(0), cpu_ns)
     }
 
     /// Waits until replicas have applied all writes, so that their work counts for the load that caused it.
@@ -186,7 +191,7 @@ impl Deployment {
         self.pids = playground.processes().iter().map(Process::id).collect();
         let sidecar = free_port();
         let route = format!("{sidecar}=127.0.0.1:{}", replica.client);
-        self.spawn(Command::new(node).args(["sidecar", "--http-port=0", &route]))?;
+        self.sidecar_pid = Some(self.spawn(Command::new(node).args(["sidecar", "--http-port=0", &route]))?);
         self.entries = vec![
             (Entry::Primary, primary.client),
             (Entry::Tls, primary.client),
@@ -211,7 +216,7 @@ fn roles(playground: &Playground, shards: usize) -> anyhow::Result<(MemberPorts,
     first("Primary").zip(first("Copy")).with_context(|| format!("not every copy is in sync: {members:?}"))
 }
 
-fn connect(port: u16, user: Option<&str>) -> anyhow::Result<redis::Connection> {
+pub(super) fn connect(port: u16, user: Option<&str>) -> anyhow::Result<redis::Connection> {
     let credentials = user.map(|user| format!("{user}:{PASSWORD}@")).unwrap_or_default();
     let client = redis::Client::open(format!("redis://{credentials}127.0.0.1:{port}"))?;
     let connection = client.get_connection_with_timeout(REPLY_TIMEOUT)?;

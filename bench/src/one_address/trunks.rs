@@ -1,0 +1,108 @@
+//! Measures what sharing trunks gains: the CPU time per request of a pair's members, and of their sidecar, by the number
+//! of busy connections. `docs/benchmarks/features.md` has the method.
+
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+use std::time::Instant;
+
+use super::deployment::{Deployment, PASSWORD, Topology, connect};
+use super::{BASELINE, Column, Entry, ROUNDS, Row, Target, column, row};
+use crate::benchmarks::{Bench, CONNECTIONS, in_parallel, interleave, per};
+use crate::load::Request;
+use crate::results::{Comparison, Measure};
+use crate::servers::REPLY_TIMEOUT;
+
+const MEMBERS: Row = row("members", Topology::OneShard, Entry::Sidecar, None);
+const BEFORE: Row = row("members, before", Topology::OneShardBefore, Entry::Sidecar, None);
+/// For each size, reads come first: they need the values of the fill.
+const LOADS: [Column; 12] = [
+    column("GET, 1 connection", Request::Get, 1, 1, 64),
+    column("GET, 8 connections", Request::Get, 8, 1, 64),
+    column("GET, 50 connections", Request::Get, 50, 1, 64),
+    column("GET, 200 connections", Request::Get, 200, 1, 64),
+    column("SET, 1 connection", Request::Set, 1, 1, 64),
+    column("SET, 8 connections", Request::Set, 8, 1, 64),
+    column("SET, 50 connections", Request::Set, 50, 1, 64),
+    column("SET, 200 connections", Request::Set, 200, 1, 64),
+    column("GET of 16 KiB, 8 connections", Request::Get, 8, 1, 16 << 10),
+    column("SET of 16 KiB, 8 connections", Request::Set, 8, 1, 16 << 10),
+    column("GET of 256 KiB, 8 connections", Request::Get, 8, 1, 256 << 10),
+    column("SET of 256 KiB, 8 connections", Request::Set, 8, 1, 256 << 10),
+];
+const PAGES: [(&str, usize); 2] = [("page, 1 at a time", 1), ("page, 50 at a time", CONNECTIONS)];
+const READS_PER_PAGE: usize = 5;
+
+pub(crate) fn run(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
+    let rows = [&BASELINE, &MEMBERS].into_iter().chain(bench.programs.before.as_ref().map(|_| &BEFORE));
+    let started = rows.map(|row| Ok((row, Deployment::start(bench.programs, row.topology)?)));
+    let started = started.collect::<anyhow::Result<Vec<_>>>()?;
+    let targets: Vec<_> = started.iter().map(|(row, deployment)| Target { bench, row, deployment }).collect();
+    let mut measures = Vec::new();
+    for load in LOADS.iter().filter(|load| bench.is_selected(load.name)) {
+        let sized = targets.iter().map(|target| Ok((target, target.fill(load).and_then(|()| target.warm_up(load))?)));
+        let sized = sized.collect::<anyhow::Result<Vec<_>>>()?;
+        measures.push(measure(bench, load.name, &sized, |target, batches, round| target.send(load, batches, round))?);
+    }
+    for (name, clients) in PAGES.into_iter().filter(|(name, _)| bench.is_selected(name)) {
+        let prepared = targets.iter().map(|target| prepare_pages(target).map(|()| (target, clients)));
+        let prepared = prepared.collect::<anyhow::Result<Vec<_>>>()?;
+        measures.push(measure(bench, name, &prepared, |target, clients, _| serve_pages(target, clients))?);
+    }
+    Ok(measures)
+}
+
+/// `send` gets a target, its number and the round. It returns how many requests or pages were answered.
+fn measure(
+    bench: &Bench<'_>,
+    name: &str,
+    targets: &[(&Target<'_>, usize)],
+    send: impl Fn(&Target<'_>, usize, usize) -> anyhow::Result<u64>,
+) -> anyhow::Result<Measure> {
+    let compared = Comparison::Pair(MEMBERS.name.to_owned(), BASELINE.name.to_owned());
+    let mut costs = Measure { compared, ..Measure::new(name) };
+    for (round, &(target @ Target { row, deployment, .. }, number)) in interleave(targets, bench.rounds(ROUNDS)) {
+        let [members_ns, sidecar_ns] = [deployment.cpu_ns()?, deployment.sidecar_cpu_ns()?];
+        let count = send(target, number, round)?;
+        deployment.await_replicas()?;
+        costs.record(row.name, per(deployment.cpu_ns()? - members_ns, count) / 1e3);
+        if row.entry == Entry::Sidecar {
+            let cost = per(deployment.sidecar_cpu_ns()? - sidecar_ns, count) / 1e3;
+            costs.record(&row.name.replace("members", "sidecar"), cost);
+        }
+    }
+    Ok(costs)
+}
+
+fn prepare_pages(target: &Target<'_>) -> anyhow::Result<()> {
+    let mut admin = connect(target.deployment.port(target.row.entry)?, None)?;
+    let user = ["SETUSER", "page", "on", &format!(">{PASSWORD}"), "~*", "+@all"];
+    Ok(redis::pipe().cmd("ACL").arg(&user).set("page", "value").exec(&mut admin)?)
+}
+
+/// Each client connects, logs in, reads keys one at a time and disconnects, again and again.
+fn serve_pages(target: &Target<'_>, clients: usize) -> anyhow::Result<u64> {
+    let port = target.deployment.port(target.row.entry)?;
+    let login = redis::cmd("AUTH").arg("page").arg(PASSWORD).get_packed_command();
+    let read = redis::cmd("GET").arg("page").get_packed_command();
+    let until = Instant::now() + target.bench.duration;
+    let counts = in_parallel(&vec![(); clients], |()| {
+        let mut pages = 0;
+        while Instant::now() < until {
+            let mut stream = TcpStream::connect(("127.0.0.1", port))?;
+            stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
+            ask(&mut stream, &login, b"+OK\r\n")?;
+            (0..READS_PER_PAGE).try_for_each(|_| ask(&mut stream, &read, b"$5\r\nvalue\r\n"))?;
+            pages += 1;
+        }
+        Ok(pages)
+    })?;
+    Ok(counts.into_iter().sum())
+}
+
+fn ask<const N: usize>(stream: &mut TcpStream, request: &[u8], expected: &[u8; N]) -> anyhow::Result<()> {
+    let mut reply = [0; N];
+    stream.write_all(request)?;
+    stream.read_exact(&mut reply)?;
+    anyhow::ensure!(reply == *expected, "unexpected reply: {}", reply.escape_ascii());
+    Ok(())
+}
