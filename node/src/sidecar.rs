@@ -152,7 +152,9 @@ fn listen_locally(port: u16, as_nodes: bool) -> io::Result<Vec<TcpListener>> {
 fn listen_in_folder(folder: &Path, port: u16) -> anyhow::Result<UnixListener> {
     let path = folder.join(format!("{port}.sock"));
     let listener = unix_socket::listen(&path, Some(0o666)).and_then(UnixListener::from_std);
-    listener.with_context(|| format!("--sockets: cannot listen at {}", path.display()))
+    let listener = listener.with_context(|| format!("--sockets: cannot listen at {}", path.display()))?;
+    tracing::info!("listening at {}", path.display());
+    Ok(listener)
 }
 
 /// Reads the files, and again whenever they change. Invalid files never replace valid ones.

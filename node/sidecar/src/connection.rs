@@ -14,7 +14,6 @@ use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
-use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -206,8 +205,8 @@ impl Connection<'_> {
                 return if self.link.is_broken() { Err(io::ErrorKind::BrokenPipe.into()) } else { Ok(false) };
             }
         }
-        let Self { relay, link, session, to_application, memory, .. } = self;
-        link.limit_to(memory, relay.counters.open.load(Ordering::Relaxed));
+        let Self { link, session, to_application, memory, .. } = self;
+        link.limit_to(memory);
         let received = link.poll_receive(cx, |kind, payload| session.receive(kind, payload, to_application.end()))?;
         Ok(received.is_ready())
     }

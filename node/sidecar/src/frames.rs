@@ -130,7 +130,8 @@ pub enum Kind {
     Open = 22,
     /// On a trunk: in eight bytes, the tunnel to which the sender's next frames belong.
     Select = 23,
-    /// On a trunk: in eight bytes, how many more bytes the other end may send through the current tunnel.
+    /// On a trunk: in eight bytes, how many more bytes the other end may send through the current tunnel. A negative
+    /// number takes credit back.
     Credit = 24,
     /// On a trunk: no more bytes follow in the current tunnel.
     Finish = 25,

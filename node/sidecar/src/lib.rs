@@ -203,7 +203,10 @@ impl Relay {
                 return Ok(());
             }
             self.refusal.call_once(|| {
-                tracing::warn!("connections are only copied: the server is too old, or full, or needs --tls");
+                tracing::warn!(
+                    port = address.port(),
+                    "connections are only copied: the server is too old, or full, or needs --tls"
+                );
             });
         }
         Box::pin(self.copy(application, !has_own_tls)).await

@@ -17,6 +17,8 @@ use crate::trunk::Tunnel;
 
 /// An empty buffer that is larger than this is freed: most connections are idle most of the time.
 pub(crate) const IDLE_BYTES_MAX: usize = 512;
+/// How much a member may send through a tunnel ahead of its connection's reads.
+const WINDOW_BYTES: usize = 1 << 20;
 /// A link that is given up ends its trunk, if that has been silent for this long. No member gets less time for a `Ping`.
 const TRUNK_SILENCE_MAX: Duration = Duration::from_millis(400);
 
@@ -95,7 +97,8 @@ enum Sending {
 }
 
 impl Link {
-    pub(crate) fn new(stream: Stream, process: u64) -> Self {
+    pub(crate) fn new(mut stream: Stream, process: u64) -> Self {
+        stream.tunnel().into_iter().for_each(|tunnel| tunnel.window_bytes = WINDOW_BYTES);
         Self {
             stream,
             process,
@@ -145,9 +148,8 @@ impl Link {
         self.output.capacity() + self.decoder.held_bytes()
     }
 
-    /// Makes the next reads fit the memory that is left, if the process has this many connections.
-    pub(crate) fn limit_to(&mut self, memory: &Share<'_>, connections: u64) {
-        self.stream.tunnel().into_iter().for_each(|tunnel| tunnel.window_bytes = memory.window_bytes(connections));
+    /// Makes the next reads fit the memory that is left.
+    pub(crate) fn limit_to(&mut self, memory: &Share<'_>) {
         self.read_bytes_max = memory.read_bytes_max();
         self.decoder.ticket_bytes_max = memory.ticket_bytes_max();
     }

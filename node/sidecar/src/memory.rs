@@ -12,9 +12,8 @@ const AHEAD_BYTES_MAX: usize = 64 << 20;
 pub(crate) const MOVING_TICKETS_BYTES_MAX: usize = 24 << 20;
 /// While memory is scarce, a connection still reads, and keeps, this much at a time.
 pub(crate) const SMALL_BYTES: usize = 4 << 10;
-/// The connections divide this among the windows of their tunnels. One window is at most the second amount.
-const WINDOWS_BYTES: usize = 32 << 20;
-const WINDOW_BYTES_MAX: usize = 1 << 20;
+/// The window of a tunnel is at most 1/N of the memory that is left.
+const WINDOW_DIVISOR: usize = 64;
 
 /// One connection's or trunk's part of the total.
 pub(crate) struct Share<'a> {
@@ -47,10 +46,8 @@ impl<'a> Share<'a> {
         if self.is_scarce() { SMALL_BYTES } else { CHUNK_BYTES_MAX }
     }
 
-    /// How much a member may send ahead to one of this many connections.
-    pub(crate) fn window_bytes(&self, connections: u64) -> usize {
-        let share = if self.is_scarce() { 0 } else { WINDOWS_BYTES / connections.max(1) as usize };
-        share.clamp(SMALL_BYTES, WINDOW_BYTES_MAX)
+    pub(crate) fn window_bytes_max(&self) -> usize {
+        TOTAL_BYTES_MAX.saturating_sub(self.total.load(Ordering::Relaxed)) / WINDOW_DIVISOR
     }
 
     pub(crate) fn ticket_bytes_max(&self) -> usize {

@@ -4,7 +4,8 @@
 //! A tunnel behaves like a socket of its own, and carries one link. Its writes only fill the trunk's buffer. The task
 //! that [polls](Trunk::poll) the trunk runs after all others that are ready, so one system call sends all their bytes.
 //!
-//! A tunnel's sender needs *credit* from its receiver. So the trunk can always be read, whichever tunnels are not.
+//! A tunnel's sender needs *credit* from its receiver. So the trunk can always be read, whichever tunnels are not. The
+//! receiver promises more than it could hold, and [takes credit back](Trunk::limit_windows) when its memory fills.
 
 #[cfg(test)]
 mod tests;
@@ -15,6 +16,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, IoSlice, Write};
 use std::net::TcpStream;
 use std::os::fd::AsFd;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
@@ -41,6 +43,9 @@ const IDLE_OUTPUT_BYTES_MAX: usize = 16 << 10;
 /// The longest payload of a frame other than `Data`.
 const CONTROL_BYTES_MAX: usize = 64;
 
+/// Members show a tunnel's number as its client's port, so it is unique among all trunks of a process.
+static LAST_TUNNEL: AtomicU64 = AtomicU64::new(0);
+
 thread_local! {
     /// Holds bytes from a socket until they are in their tunnels.
     static INPUT: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
@@ -66,6 +71,7 @@ struct State {
     output: Output,
     /// The tunnels that wait for room in the output, oldest first.
     writers: VecDeque<u64>,
+    window_bytes_max: usize,
     /// The trunk ends with its last tunnel.
     is_withdrawn: bool,
     has_ended: bool,
@@ -96,7 +102,7 @@ struct Output {
 
 impl Default for Trunk {
     fn default() -> Self {
-        let mut state = State::default();
+        let mut state = State { window_bytes_max: usize::MAX, ..State::default() };
         (state.decoder.bytes_max, state.decoder.ticket_bytes_max) = (CONTROL_BYTES_MAX, CONTROL_BYTES_MAX);
         Self(Arc::new(state.into()))
     }
@@ -120,7 +126,7 @@ impl Trunk {
     #[must_use]
     pub fn open(&self) -> Tunnel {
         let State { tunnels, output, unanswered_since, .. } = &mut *self.state();
-        let id = tunnels.last_opened + 1;
+        let id = LAST_TUNNEL.fetch_add(1, Ordering::Relaxed) + 1;
         tunnels.add(id);
         output.selected = id;
         output.send(id, Kind::Open, &id.to_be_bytes());
@@ -146,15 +152,27 @@ impl Trunk {
         state.tunnels.open.values_mut().for_each(TunnelState::wake_all);
     }
 
+    /// Limits the window of each tunnel to about this much, and takes back the credit above it. Only bytes that are
+    /// already on their way still arrive.
+    pub fn limit_windows(&self, bytes: usize) {
+        let State { tunnels, output, window_bytes_max, .. } = &mut *self.state();
+        // With a few steps, this rarely has to visit the tunnels.
+        let bytes = 1 << bytes.max(FIRST_CREDIT_BYTES).ilog2();
+        if bytes < std::mem::replace(window_bytes_max, bytes) {
+            tunnels.open.iter_mut().for_each(|(id, tunnel)| tunnel.revoke((*id, output), bytes));
+        }
+    }
+
+    /// What the tunnels have not read yet.
+    #[must_use]
+    pub fn input_bytes(&self) -> usize {
+        self.state().tunnels.input_bytes
+    }
+
     /// The memory of the bytes that wait to be sent.
     #[must_use]
     pub fn output_bytes(&self) -> usize {
         self.state().output.bytes.capacity()
-    }
-
-    pub(crate) fn held_bytes(&self) -> usize {
-        let state = self.state();
-        state.output.bytes.capacity() + state.tunnels.input_bytes
     }
 
     /// Marks the trunk as one that gets no more tunnels.

@@ -16,7 +16,7 @@ use crate::link::{Stream, poll_write_all};
 use crate::members::Members;
 use crate::memory::Share;
 use crate::trunk::{OPENING_TIME, Socket, Trunk, Tunnel};
-use crate::{Counters, lock};
+use crate::{Counters, Gauge, lock};
 
 /// A trunk that has not answered for this long gets no more tunnels.
 const SILENCE_MAX: Duration = Duration::from_millis(90);
@@ -169,11 +169,12 @@ impl Drop for Trunks {
 }
 
 async fn run(trunk: Trunk, mut stream: Stream, counters: Arc<Counters>) {
-    let _open = crate::Gauge::raise(&counters.trunks);
+    let _open = Gauge::raise(&counters.trunks);
     let mut memory = Share::new(&counters.held_bytes);
     poll_fn(|cx| {
         let polled = trunk.poll(cx, &mut stream, drop);
-        memory.set(trunk.held_bytes());
+        memory.set(trunk.input_bytes() + trunk.output_bytes());
+        trunk.limit_windows(memory.window_bytes_max());
         polled
     })
     .await;

@@ -7,7 +7,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::ops::Deref;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, RwLock, RwLockWriteGuard};
 use std::time::{Duration, Instant};
 
 use ringmaster_node::{ClientStats, SampleValue};
@@ -47,6 +47,7 @@ struct TrunkState {
 pub struct FaultySite {
     site: Site,
     trunks: Arc<Mutex<Vec<Arc<Trunk>>>>,
+    pause: Arc<RwLock<()>>,
     closes: RefCell<BTreeMap<&'static str, u64>>,
 }
 
@@ -62,9 +63,10 @@ impl FaultySite {
     /// The Service leads to member 1.
     pub fn new(shape: Shape, port_of: fn(&Member) -> u16) -> Self {
         let trunks = Arc::default();
-        let site = Site::with_relays(shape, port_of, |member| relay(member, Arc::clone(&trunks)));
+        let pause = Arc::default();
+        let site = Site::with_relays(shape, port_of, |member| relay(member, Arc::clone(&trunks), Arc::clone(&pause)));
         site.route_to(1);
-        Self { site, trunks, closes: RefCell::default() }
+        Self { site, trunks, pause, closes: RefCell::default() }
     }
 
     /// A connection that a member has accepted.
@@ -79,6 +81,11 @@ impl FaultySite {
         let trunks = std::mem::take(&mut *self.trunks.lock().unwrap());
         trunks.iter().for_each(|trunk| trunk.state.lock().unwrap().holds = Some(direction));
         Held(trunks, direction)
+    }
+
+    /// Stops all trunks, as a paused sidecar would, until the result is dropped.
+    pub fn pause(&self) -> RwLockWriteGuard<'_, ()> {
+        self.pause.write().unwrap()
     }
 
     /// The reasons of the closes that the sidecar and the members have counted since the last call.
@@ -99,7 +106,7 @@ impl FaultySite {
 }
 
 /// Listens on the returned port, leads each trunk to the port `member`, and adds it to `trunks`.
-fn relay(member: u16, trunks: Arc<Mutex<Vec<Arc<Trunk>>>>) -> u16 {
+fn relay(member: u16, trunks: Arc<Mutex<Vec<Arc<Trunk>>>>, pause: Arc<RwLock<()>>) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
     std::thread::spawn(move || {
@@ -109,7 +116,7 @@ fn relay(member: u16, trunks: Arc<Mutex<Vec<Arc<Trunk>>>>) -> u16 {
             drop(BufReader::new(&sidecar).read_line(&mut greeting));
             let mut trunks = trunks.lock().unwrap();
             drop(member.write_all(greeting.as_bytes()));
-            trunks.push(Trunk::start(sidecar, member));
+            trunks.push(Trunk::start(sidecar, member, &pause));
         }
     });
     port
@@ -140,7 +147,7 @@ impl Held {
             let mut late = std::mem::take(&mut trunk.state.lock().unwrap().held);
             for tunnel in &trunk.state.lock().unwrap().waiting {
                 Kind::Select.encode(&tunnel.to_be_bytes(), &mut late);
-                Kind::Credit.encode(&u64::MAX.to_be_bytes(), &mut late);
+                Kind::Credit.encode(&i64::MAX.to_be_bytes(), &mut late);
                 Kind::Finish.encode(&[], &mut late);
             }
             drop((&trunk.member).write_all(&late));
@@ -151,17 +158,18 @@ impl Held {
 }
 
 impl Trunk {
-    fn start(sidecar: TcpStream, member: TcpStream) -> Arc<Self> {
+    fn start(sidecar: TcpStream, member: TcpStream, pause: &Arc<RwLock<()>>) -> Arc<Self> {
         [&sidecar, &member].iter().for_each(|stream| stream.set_nodelay(true).unwrap());
         let trunk = Arc::new(Self { sidecar, member, state: Mutex::default() });
         for direction in [Direction::Requests, Direction::Replies] {
             let trunk = Arc::clone(&trunk);
-            std::thread::spawn(move || trunk.copy(direction));
+            let pause = Arc::clone(pause);
+            std::thread::spawn(move || trunk.copy(direction, &pause));
         }
         trunk
     }
 
-    fn copy(&self, direction: Direction) {
+    fn copy(&self, direction: Direction, pause: &RwLock<()>) {
         let (mut from, mut to) = if direction == Direction::Requests {
             (&self.sidecar, &self.member)
         } else {
@@ -172,6 +180,7 @@ impl Trunk {
         let mut links = BTreeMap::<u64, Decoder>::new();
         let mut tunnel = 0;
         while let Ok(count @ 1..) = from.read(&mut buffer) {
+            drop(pause.read());
             let bytes = &buffer[..count];
             let mut state = self.state.lock().unwrap();
             let is_held = state.holds == Some(direction);

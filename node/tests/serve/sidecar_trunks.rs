@@ -76,3 +76,36 @@ fn a_cut_trunk_loses_and_repeats_no_write_of_its_sessions() {
     }
     assert_eq!(site.direct().ask("GET count"), "120");
 }
+
+#[test]
+fn many_large_writers_wait_their_turn() {
+    let site = Site::new(ONE_SERVER, Member::port);
+    site.route_to(1);
+    assert_eq!(site.direct().ask("CONFIG SET maxmemory-clients 32mb"), "OK");
+    let clients = Vec::from_iter((0..100).map(|_| connect_as(&site, "writer")));
+    let value = vec![b'x'; 1 << 20];
+    std::thread::scope(|scope| {
+        for mut client in clients {
+            let value = &value;
+            scope.spawn(move || assert_eq!(client.send_args(&[b"SET", b"key", value]).reply(), "OK"));
+        }
+    });
+}
+
+#[test]
+fn a_full_memory_evicts_the_slow_sessions_and_not_their_trunk() {
+    let site = FaultySite::new(ONE_SERVER, Member::port);
+    let mut admin = site.direct();
+    let mut idle = site.connect();
+    let mut subscribers = Vec::from_iter((0..100).map(|_| site.connect()));
+    subscribers.iter_mut().for_each(|client| assert_eq!(client.ask("SUBSCRIBE news"), "[subscribe news 1]"));
+    assert_eq!(admin.ask("CONFIG SET maxmemory-clients 4mb"), "OK");
+    let paused = site.pause();
+    until("a client is evicted", || {
+        admin.ask(&format!("PUBLISH news {}", "x".repeat(20_000)));
+        !admin.ask("INFO stats").contains("evicted_clients:0")
+    });
+    drop(paused);
+    assert_eq!(idle.ask("PING"), "PONG");
+    assert_eq!(site.sidecar.counters.resumed.load(Ordering::SeqCst), 0);
+}

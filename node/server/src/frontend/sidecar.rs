@@ -169,6 +169,7 @@ async fn receive<T>(
 /// Tells a sidecar which processes serve clients, for as long as this member is one that stays.
 async fn watch(thread: &Thread, link: &Link, client: &Client) {
     client.is_unlisted.store(true, Ordering::Relaxed);
+    client.names.lock().name = "ringmaster-sidecar".to_owned();
     let mut rings = thread.shared.rings.get().cloned();
     let mut sent = None;
     while let Some(topology) = thread.rings.newest().filter(|it| takes_clients(&it.ring, thread.shared.holder.member)) {

@@ -40,8 +40,6 @@ pub(crate) struct Registry {
     count: AtomicUsize,
     forwarded: AtomicUsize,
     clients: Mutex<BTreeMap<u64, Arc<Client>>>,
-    /// How many connections have arrived through trunks.
-    tunnels: AtomicUsize,
     /// The connection that serves each pinned client of another member, by the id that the client has there.
     pinned: Mutex<BTreeMap<u64, u64>>,
     memory: Arc<Memory>,
@@ -142,7 +140,7 @@ impl Registry {
             .filter(|client| client.can_be_evicted())
             .map(|client| (client.held_bytes(), client))
             .collect();
-        largest.sort_unstable_by_key(|(bytes, client)| (*bytes, client.id));
+        largest.sort_unstable_by_key(|(bytes, client)| (bytes.saturating_sub(client.tolerated_bytes()), client.id));
         while let Some((bytes, client)) = largest.pop()
             && !is_enough()
         {

@@ -73,6 +73,7 @@ enum Step {
     Write(usize),
     Read(usize),
     Window(usize),
+    Limit(usize),
     Exchange(usize),
 }
 
@@ -82,6 +83,7 @@ fn step() -> impl Strategy<Value = Step> {
         4 => bytes().prop_map(Step::Write),
         4 => bytes().prop_map(Step::Read),
         1 => bytes().prop_map(|bytes| Step::Window(FIRST_CREDIT_BYTES + bytes)),
+        1 => bytes().prop_map(Step::Limit),
         4 => bytes().prop_map(Step::Exchange),
     ]
 }
@@ -110,9 +112,10 @@ proptest! {
                     pair.tunnels[end].window_bytes = bytes;
                     largest_windows[end] = largest_windows[end].max(bytes);
                 }
+                Step::Limit(bytes) => pair.trunks[end % 2].limit_windows(bytes),
                 Step::Exchange(room) => prop_assert!(pair.exchange(room)),
             }
-            prop_assert!(pair.trunks[end % 2].state().tunnels.open[&(end as u64 / 2 + 1)].input.len() <= largest_windows[end]);
+            prop_assert!(pair.trunks[end % 2].state().tunnels.open[&pair.tunnels[end].id()].input.len() <= largest_windows[end]);
         }
         prop_assert!(pair.exchange(usize::MAX));
         (0..6).for_each(|end| while read(&pair, end, usize::MAX) {});
@@ -130,8 +133,24 @@ fn a_short_write_passes_a_tunnel_that_is_not_read_and_one_that_fills_the_trunk()
     pair.tunnels[3].window_bytes = long.len();
     assert!(pair.read(3, 1).is_pending() && pair.exchange(usize::MAX));
     assert_eq!([pair.write(2, &long), pair.write(2, &long), pair.write(4, b"short")], [WRITE_BYTES_MAX, 0, 5]);
+    assert!(pair.tunnels[2].write(None, &[]).is_pending(), "a caller that waits for room would spin");
     assert!(pair.exchange(usize::MAX));
     assert_eq!(pair.read(5, 9), Poll::Ready(b"short".to_vec()));
+}
+
+#[test]
+fn unused_credit_is_taken_back_and_given_again() {
+    let mut pair = Pair::with_tunnels(1);
+    let long = vec![0; 100_000];
+    pair.tunnels[1].window_bytes = 1 << 20;
+    assert!(pair.read(1, 1).is_pending());
+    for (limit, taken) in [(10_000, 8_192), (0, FIRST_CREDIT_BYTES), (usize::MAX, long.len())] {
+        pair.trunks[1].limit_windows(limit);
+        while pair.read(1, usize::MAX).is_ready() {}
+        assert!(pair.exchange(usize::MAX));
+        assert_eq!(pair.write(0, &long), taken);
+        assert!(pair.exchange(usize::MAX));
+    }
 }
 
 #[test]

@@ -19,16 +19,19 @@ const SHORT_BYTES_MAX: usize = 4 << 10;
 pub struct Tunnel {
     trunk: Trunk,
     id: u64,
-    /// How much the other end may send ahead of this end's reads. A decrease takes effect as those bytes are read.
+    /// How much the other end may send ahead of this end's reads, unless the trunk has a lower limit.
     pub window_bytes: usize,
 }
 
 #[derive(Debug)]
 pub(super) struct TunnelState {
     pub(super) input: VecDeque<u8>,
-    /// The credit that this end has given, less what it has read.
-    granted_bytes: usize,
-    credit_bytes: usize,
+    /// The largest window so far, which bounds the input.
+    input_bytes_max: usize,
+    /// The credit that this end has given, less what it has read, and the credit that it has. Both are negative if
+    /// credit was taken back after it had been used.
+    granted_bytes: isize,
+    credit_bytes: isize,
     /// How much the tunnel waits to write, while it is among the trunk's `writers`.
     wanted_bytes: Option<usize>,
     /// The other end has sent all its bytes, and it has closed the tunnel.
@@ -43,17 +46,22 @@ impl Tunnel {
         Self { trunk, id, window_bytes: FIRST_CREDIT_BYTES }
     }
 
+    #[must_use]
+    pub fn id(&self) -> u64 {
+        self.id
+    }
+
     pub(crate) fn trunk(&self) -> &Trunk {
         &self.trunk
     }
 
     /// Passes up to `bytes_max` bytes to `take`, which must not use the trunk. They are empty at the end of the input.
     pub fn read<T>(&self, waker: Option<&Waker>, bytes_max: usize, take: impl FnOnce(&[u8]) -> T) -> Poll<T> {
-        let State { tunnels, output, has_ended, .. } = &mut *self.trunk.state();
+        let State { tunnels, output, window_bytes_max, has_ended, .. } = &mut *self.trunk.state();
         let Some(tunnel) = tunnels.open.get_mut(&self.id) else { return Poll::Ready(take(&[])) };
         let is_over = *has_ended || tunnel.is_finished;
         if !is_over {
-            self.grant(tunnel, output, self.window_bytes / 2);
+            tunnel.grant((self.id, output), self.window_bytes.min(*window_bytes_max), 2);
         }
         if !is_over && tunnel.input.is_empty() {
             register(&mut tunnel.reader, waker);
@@ -66,21 +74,22 @@ impl Tunnel {
         if tunnel.input.is_empty() && tunnel.input.capacity() > IDLE_BYTES_MAX {
             tunnel.input = VecDeque::new();
         }
-        tunnel.granted_bytes -= count;
+        tunnel.granted_bytes -= count.cast_signed();
         tunnels.input_bytes -= count;
         Poll::Ready(taken)
     }
 
-    /// Queues the start of the concatenation of `parts`, and returns its length. Without bytes, it only waits for room.
+    /// Queues the start of the concatenation of `parts`, and returns its length. Without bytes, it waits until any write would be taken.
     pub fn write(&self, waker: Option<&Waker>, parts: &[&[u8]]) -> Poll<io::Result<usize>> {
-        let State { tunnels, output, writers, has_ended, .. } = &mut *self.trunk.state();
+        let State { tunnels, output, writers, window_bytes_max, has_ended, .. } = &mut *self.trunk.state();
         let Some(tunnel) = tunnels.open.get_mut(&self.id).filter(|tunnel| !*has_ended && !tunnel.is_closed) else {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         };
-        let count = parts.iter().map(|part| part.len()).sum::<usize>().min(tunnel.credit_bytes).min(WRITE_BYTES_MAX);
-        let spare_bytes = if count <= SHORT_BYTES_MAX { WRITE_BYTES_MAX + OUTPUT_BYTES_MAX } else { 0 };
+        let credit_bytes = usize::try_from(tunnel.credit_bytes).unwrap_or(0);
+        let count = parts.iter().map(|part| part.len()).sum::<usize>().min(credit_bytes).min(WRITE_BYTES_MAX);
+        let spare_bytes = if (1..=SHORT_BYTES_MAX).contains(&count) { WRITE_BYTES_MAX + OUTPUT_BYTES_MAX } else { 0 };
         let is_full = output.bytes.len() >= OUTPUT_BYTES_MAX + spare_bytes;
-        if is_full || tunnel.credit_bytes == 0 {
+        if is_full || credit_bytes == 0 {
             if is_full && tunnel.wanted_bytes.replace(count).is_none() {
                 writers.push_back(self.id);
             }
@@ -88,8 +97,8 @@ impl Tunnel {
             return Poll::Pending;
         }
         // Credit that travels with other bytes costs no system call, so it is given earlier than in a read.
-        self.grant(tunnel, output, self.window_bytes / 8);
-        tunnel.credit_bytes -= count;
+        tunnel.grant((self.id, output), self.window_bytes.min(*window_bytes_max), 8);
+        tunnel.credit_bytes -= count.cast_signed();
         let starts = parts.iter().scan(count, |left, part| {
             let (start, _) = part.split_at(part.len().min(*left));
             *left -= start.len();
@@ -120,15 +129,6 @@ impl Tunnel {
     #[must_use]
     pub fn input_bytes(&self) -> usize {
         self.trunk.state().tunnels.open.get(&self.id).map_or(0, |tunnel| tunnel.input.capacity())
-    }
-
-    /// Fills the window, if at least `bytes_min` are missing.
-    fn grant(&self, tunnel: &mut TunnelState, output: &mut Output, bytes_min: usize) {
-        let missing = self.window_bytes.saturating_sub(tunnel.granted_bytes);
-        if missing >= bytes_min {
-            tunnel.granted_bytes += missing;
-            output.send(self.id, Kind::Credit, &(missing as u64).to_be_bytes());
-        }
     }
 }
 
@@ -173,8 +173,9 @@ impl Default for TunnelState {
     fn default() -> Self {
         Self {
             input: VecDeque::new(),
-            granted_bytes: FIRST_CREDIT_BYTES,
-            credit_bytes: FIRST_CREDIT_BYTES,
+            input_bytes_max: FIRST_CREDIT_BYTES,
+            granted_bytes: FIRST_CREDIT_BYTES.cast_signed(),
+            credit_bytes: FIRST_CREDIT_BYTES.cast_signed(),
             wanted_bytes: None,
             is_finished: false,
             is_closed: false,
@@ -188,7 +189,7 @@ impl TunnelState {
     /// Handles a frame from the other end. Returns how many bytes it has added to the input.
     pub(super) fn receive(&mut self, kind: Kind, payload: &[u8]) -> Result<usize, InvalidFrame> {
         match kind {
-            Kind::Data if self.is_finished || self.input.len() + payload.len() > self.granted_bytes => {
+            Kind::Data if self.is_finished || self.input.len() + payload.len() > self.input_bytes_max => {
                 return Err(InvalidFrame);
             }
             Kind::Data => {
@@ -197,8 +198,7 @@ impl TunnelState {
                 return Ok(payload.len());
             }
             Kind::Credit => {
-                let bytes = usize::try_from(number(payload)?).unwrap_or(usize::MAX);
-                self.credit_bytes = self.credit_bytes.saturating_add(bytes);
+                self.credit_bytes = self.credit_bytes.saturating_add(number(payload)?.cast_signed() as isize);
                 wake(&mut self.writer);
             }
             Kind::Finish | Kind::End => {
@@ -209,6 +209,25 @@ impl TunnelState {
             _ => {}
         }
         Ok(0)
+    }
+
+    /// Fills the window, if at least 1/`divisor` of it is missing.
+    fn grant(&mut self, sender: (u64, &mut Output), window_bytes: usize, divisor: usize) {
+        if self.granted_bytes <= (window_bytes - window_bytes / divisor).cast_signed() {
+            self.input_bytes_max = self.input_bytes_max.max(window_bytes);
+            self.set_granted(sender, window_bytes);
+        }
+    }
+
+    pub(super) fn revoke(&mut self, sender: (u64, &mut Output), window_bytes: usize) {
+        if self.granted_bytes > window_bytes.cast_signed() {
+            self.set_granted(sender, window_bytes);
+        }
+    }
+
+    fn set_granted(&mut self, (id, output): (u64, &mut Output), bytes: usize) {
+        let change = bytes.cast_signed() - std::mem::replace(&mut self.granted_bytes, bytes.cast_signed());
+        output.send(id, Kind::Credit, &(change as i64).to_be_bytes());
     }
 
     /// Wakes the writer, and returns how much it has wanted to write.

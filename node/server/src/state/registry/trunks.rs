@@ -6,6 +6,16 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use super::{Client, Registration, Registry};
 
+/// The buffer of a trunk reaches this size while its sidecar is merely slow.
+const TRUNK_BYTES: usize = 2 << 20;
+
+impl Client {
+    /// The memory that does not count when clients are ranked for eviction. A trunk would take all its clients with it.
+    pub(super) fn tolerated_bytes(&self) -> usize {
+        if self.is_trunk.load(Relaxed) { TRUNK_BYTES } else { 0 }
+    }
+}
+
 impl Registry {
     /// Hides a trunk from commands and from the idle timeout. While other members leave half of `forwarded_max`, it does
     /// not count against `maxclients`.
@@ -14,15 +24,15 @@ impl Registry {
         self.exempt(client, forwarded_max / 2);
     }
 
-    /// Like [`Self::admit`], for a client that inherits its port and its certificate from a trunk. It gets a made-up port
-    /// of its own, because `CLIENT KILL` may name it by its address.
+    /// Like [`Self::admit`], for a client that inherits its port and its certificate from a trunk. Its own port comes
+    /// from the number of its tunnel, because `CLIENT KILL` may name it by its address.
     pub(crate) fn admit_through(
         self: &Arc<Self>,
-        trunk: &Client,
+        (trunk, tunnel): (&Client, u64),
         now_ms: u64,
         connections_max: usize,
     ) -> Option<Registration> {
-        let port = (self.tunnels.fetch_add(1, Relaxed) % usize::from(u16::MAX)) as u16 + 1;
+        let port = (tunnel % u64::from(u16::MAX)) as u16 + 1;
         let registration = self.admit(SocketAddr::new(trunk.addr.ip(), port), trunk.laddr, now_ms, connections_max)?;
         let client = &registration.client;
         client.over_tls.store(trunk.over_tls.load(Relaxed), Relaxed);
