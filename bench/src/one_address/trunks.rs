@@ -1,20 +1,21 @@
 //! Measures what sharing trunks gains: the CPU time per request of a pair's members, and of their sidecar, by the number
 //! of busy connections. `docs/benchmarks/features.md` has the method.
 
+use std::cell::RefCell;
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::deployment::{Deployment, PASSWORD, Topology, connect};
 use super::{BASELINE, Column, Entry, ROUNDS, Row, Target, column, row};
 use crate::benchmarks::{Bench, CONNECTIONS, in_parallel, interleave, per};
-use crate::load::Request;
+use crate::client::{Client, StopAfter};
+use crate::load::{Protocol, Request};
 use crate::results::{Comparison, Measure};
 use crate::servers::REPLY_TIMEOUT;
 
 const MEMBERS: Row = row("members", Topology::OneShard, Entry::Sidecar, None);
 const BEFORE: Row = row("members, before", Topology::OneShardBefore, Entry::Sidecar, None);
-/// For each size, reads come first: they need the values of the fill.
 const LOADS: [Column; 12] = [
     column("GET, 1 connection", Request::Get, 1, 1, 64),
     column("GET, 8 connections", Request::Get, 8, 1, 64),
@@ -38,31 +39,45 @@ pub(crate) fn run(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
     let started = started.collect::<anyhow::Result<Vec<_>>>()?;
     let targets: Vec<_> = started.iter().map(|(row, deployment)| Target { bench, row, deployment }).collect();
     let mut measures = Vec::new();
-    for load in LOADS.iter().filter(|load| bench.is_selected(load.name)) {
-        let sized = targets.iter().map(|target| Ok((target, target.fill(load).and_then(|()| target.warm_up(load))?)));
-        let sized = sized.collect::<anyhow::Result<Vec<_>>>()?;
-        measures.push(measure(bench, load.name, &sized, |target, batches, round| target.send(load, batches, round))?);
+    for column in LOADS.iter().filter(|column| bench.is_selected(column.name)) {
+        measures.push(measure(bench, column.name, &targets, |target| {
+            target.fill(column)?;
+            let mut client =
+                Client::connect(target.deployment.port(target.row.entry)?, Protocol::Resp, column.clients, 1)?;
+            let load = target.load(column);
+            Ok(move || Ok(client.closed_loop(load, 1, StopAfter::Time(bench.duration))?.operations))
+        })?);
     }
     for (name, clients) in PAGES.into_iter().filter(|(name, _)| bench.is_selected(name)) {
-        let prepared = targets.iter().map(|target| prepare_pages(target).map(|()| (target, clients)));
-        let prepared = prepared.collect::<anyhow::Result<Vec<_>>>()?;
-        measures.push(measure(bench, name, &prepared, |target, clients, _| serve_pages(target, clients))?);
+        measures.push(measure(bench, name, &targets, |target| {
+            let port = target.deployment.port(target.row.entry)?;
+            prepare_pages(port)?;
+            Ok(move || serve_pages(port, clients, bench.duration))
+        })?);
     }
     Ok(measures)
 }
 
-/// `send` gets a target, its number and the round. It returns how many requests or pages were answered.
-fn measure(
+/// `prepare` returns a function that sends a round's load to the target, and counts the answered requests or pages.
+fn measure<F: FnMut() -> anyhow::Result<u64>>(
     bench: &Bench<'_>,
     name: &str,
-    targets: &[(&Target<'_>, usize)],
-    send: impl Fn(&Target<'_>, usize, usize) -> anyhow::Result<u64>,
+    targets: &[Target<'_>],
+    prepare: impl Fn(&Target<'_>) -> anyhow::Result<F>,
 ) -> anyhow::Result<Measure> {
+    let mut senders = Vec::new();
+    for target in targets {
+        let mut send = prepare(target)?;
+        // In this round, connections that write move to the primary.
+        send()?;
+        senders.push((target, RefCell::new(send)));
+    }
     let compared = Comparison::Pair(MEMBERS.name.to_owned(), BASELINE.name.to_owned());
     let mut costs = Measure { compared, ..Measure::new(name) };
-    for (round, &(target @ Target { row, deployment, .. }, number)) in interleave(targets, bench.rounds(ROUNDS)) {
-        let [members_ns, sidecar_ns] = [deployment.cpu_ns()?, deployment.sidecar_cpu_ns()?];
-        let count = send(target, number, round)?;
+    for (_, (Target { row, deployment, .. }, send)) in interleave(&senders, bench.rounds(ROUNDS)) {
+        let members_ns = deployment.cpu_ns()?;
+        let sidecar_ns = deployment.sidecar_cpu_ns()?;
+        let count = send.borrow_mut()()?;
         deployment.await_replicas()?;
         costs.record(row.name, per(deployment.cpu_ns()? - members_ns, count) / 1e3);
         if row.entry == Entry::Sidecar {
@@ -73,18 +88,17 @@ fn measure(
     Ok(costs)
 }
 
-fn prepare_pages(target: &Target<'_>) -> anyhow::Result<()> {
-    let mut admin = connect(target.deployment.port(target.row.entry)?, None)?;
+fn prepare_pages(port: u16) -> anyhow::Result<()> {
+    let mut admin = connect(port, None)?;
     let user = ["SETUSER", "page", "on", &format!(">{PASSWORD}"), "~*", "+@all"];
     Ok(redis::pipe().cmd("ACL").arg(&user).set("page", "value").exec(&mut admin)?)
 }
 
 /// Each client connects, logs in, reads keys one at a time and disconnects, again and again.
-fn serve_pages(target: &Target<'_>, clients: usize) -> anyhow::Result<u64> {
-    let port = target.deployment.port(target.row.entry)?;
+fn serve_pages(port: u16, clients: usize, duration: Duration) -> anyhow::Result<u64> {
     let login = redis::cmd("AUTH").arg("page").arg(PASSWORD).get_packed_command();
     let read = redis::cmd("GET").arg("page").get_packed_command();
-    let until = Instant::now() + target.bench.duration;
+    let until = Instant::now() + duration;
     let counts = in_parallel(&vec![(); clients], |()| {
         let mut pages = 0;
         while Instant::now() < until {
