@@ -133,10 +133,13 @@ impl Dialer {
 
     async fn link_to(&self, member: &Suggestion, greeting: Greeting) -> Option<Link> {
         let name = (self.target.address)().filter(|_| self.target.is_service)?;
-        let connect = || async {
-            self.prepare(TcpStream::connect((member.host.as_str(), member.port)).await?, &name, true).await
+        let dial = || {
+            async {
+                let socket = TcpStream::connect((member.host.as_str(), member.port)).await.ok()?;
+                open_trunk(self.prepare(socket, &name, true).await.ok()?, None, greeting.address).await.ok()?
+            }
+            .boxed()
         };
-        let dial = || async { open_trunk(connect().await.ok()?, None, greeting.address).await.ok()? }.boxed();
         let tunnel = self.trunks.open(Route::Member(member.process), dial).await?;
         let link = self.greet(Box::new(tunnel), greeting).await.ok()?.ok()?;
         (link.process == member.process).then_some(link)

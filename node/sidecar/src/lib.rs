@@ -3,8 +3,8 @@
 //! In: connections on a local port, and the address of a Service. It opens a link to a member for each connection, in
 //! a [`trunk`] that many links share, and copies bytes in [`frames`].
 //!
-//! It understands no cache protocol: the members tell it when to move a connection, and
-//! decide whether one can be resumed. The sidecar, `port-forward` and the playground all run this relay.
+//! It understands no cache protocol: the members tell it when to move a connection, and decide whether one can be
+//! resumed. The sidecar, `port-forward` and the playground all run this relay.
 
 mod connection;
 mod dial;

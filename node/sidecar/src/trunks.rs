@@ -136,10 +136,8 @@ impl Trunks {
             of_route().filter_map(|offer| Some((offer.trunk.load()?, offer))).min_by_key(|(load, _)| *load)?;
         let wanted = place.threads.min(TRUNKS_PER_ROUTE_MAX);
         let dials: usize = of_route().map(|offer| offer.dials).sum();
-        Some((
-            trunk.clone(),
-            load >= TUNNELS_PER_TRUNK && of_route().count() < wanted && dials < DIALS_PER_TRUNK * wanted,
-        ))
+        let lacks_trunks = of_route().count() < wanted && dials < DIALS_PER_TRUNK * wanted;
+        Some((trunk.clone(), load >= TUNNELS_PER_TRUNK && lacks_trunks))
     }
 
     /// Starts a trunk, unless one to the same thread is open.

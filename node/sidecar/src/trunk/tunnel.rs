@@ -79,7 +79,8 @@ impl Tunnel {
         Poll::Ready(taken)
     }
 
-    /// Queues the start of the concatenation of `parts`, and returns its length. Without bytes, it waits until any write would be taken.
+    /// Queues the start of the concatenation of `parts`, and returns its length. Without bytes, it waits until any write
+    /// would be taken.
     pub fn write(&self, waker: Option<&Waker>, parts: &[&[u8]]) -> Poll<io::Result<usize>> {
         let State { tunnels, output, writers, window_bytes_max, has_ended, .. } = &mut *self.trunk.state();
         let Some(tunnel) = tunnels.open.get_mut(&self.id).filter(|tunnel| !*has_ended && !tunnel.is_closed) else {
