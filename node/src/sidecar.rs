@@ -187,9 +187,7 @@ fn router(counters: Arc<Counters>) -> Router {
     Router::new().route("/readyz", get(|| async { "ok\n" })).route("/metrics", get(metrics))
 }
 
-fn samples(
-    Counters { accepted, open, plain, trunks, moved, resumed, lost, unreachable, .. }: &Counters,
-) -> Vec<Sample> {
+fn samples(Counters { accepted, open, plain, moved, resumed, lost, unreachable, .. }: &Counters) -> Vec<Sample> {
     let load = |count: &AtomicU64| count.load(Ordering::Relaxed);
     let counter = |name, help, count| Sample { name, help, value: SampleValue::Counter(load(count)) };
     vec![
@@ -199,7 +197,6 @@ fn samples(
             "Open connections that are only copied, and end with their member",
             load(plain) as f64,
         ),
-        gauge("trunks", "Open sockets to members, which the connections share", load(trunks) as f64),
         counter("connections_accepted", "Connections that the application has opened", accepted),
         counter("moves", "Connections moved to another member in planned work, or to their primary", moved),
         counter("resumptions", "Connections offered to another member after theirs was lost", resumed),

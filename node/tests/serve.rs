@@ -50,7 +50,6 @@ mod sidecar_receipts;
 mod sidecar_seeking;
 mod sidecar_sessions;
 mod sidecar_site;
-mod sidecar_trunks;
 mod stable_addresses;
 mod statistics;
 mod tls;

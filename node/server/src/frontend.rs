@@ -11,4 +11,3 @@ pub(crate) mod ports;
 pub(crate) mod ring_updates;
 pub(crate) mod sentinel;
 mod sidecar;
-mod trunk;

@@ -162,8 +162,8 @@ impl Connection<'_> {
                 silence_max = members.until_doubted(process) => silence_max,
             };
             self.relay.dialer.forget_home(self.address);
-            self.is_doubted = true;
-            self.link.ping();
+            (self.is_doubted, self.link.was_heard) = (true, false);
+            self.link.send(Kind::Ping, &[]);
             match timeout(silence_max, poll_fn(|cx| self.poll(cx))).await {
                 Ok(outcome) => return outcome,
                 Err(_) if self.link.was_heard => {}
@@ -245,7 +245,6 @@ impl Connection<'_> {
         }
         if std::mem::take(&mut self.session.should_move) && !is_open {
             relay.dialer.forget_home(self.address);
-            self.link.withdraw_trunk();
             let ticket_bytes = self.session.expected_ticket_bytes();
             self.next = Next::Dialing(Box::pin(async move {
                 let large_bytes = u32::try_from(ticket_bytes).ok().filter(|_| ticket_bytes > SMALL_BYTES);

@@ -1,9 +1,9 @@
-//! Opens links and sockets to the target. A Service may lead to a lost or departing member, so attempts race each other.
+//! Opens connections to the target. A Service may lead to a lost or departing member, so attempts race each other.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -19,8 +19,7 @@ use tokio_rustls::TlsConnector;
 use crate::frames::{self, Decoder, Greeting, Kind, Purpose, Suggestion};
 use crate::link::{Link, Stream};
 use crate::nodes::Node;
-use crate::trunks::{Dialed, Route, Trunks};
-use crate::{DIAL_TIMEOUT, Target, lock};
+use crate::{DIAL_TIMEOUT, Target};
 
 /// The pause between two attempts. After the quick ones, it grows.
 const QUICK_INTERVAL: Duration = Duration::from_millis(100);
@@ -49,7 +48,6 @@ pub(crate) struct Refused;
 
 pub(crate) struct Dialer {
     target: Target,
-    trunks: Trunks,
     names: Arc<Mutex<Lookup>>,
     failure: Mutex<Failure>,
     extra_attempts: Semaphore,
@@ -76,10 +74,9 @@ struct Failure {
 }
 
 impl Dialer {
-    pub(crate) fn new(target: Target, trunks: Trunks, listens_as_nodes: bool) -> Self {
+    pub(crate) fn new(target: Target, listens_as_nodes: bool) -> Self {
         Self {
             target,
-            trunks,
             names: Arc::default(),
             failure: Mutex::default(),
             extra_attempts: Semaphore::new(EXTRA_ATTEMPTS_MAX),
@@ -98,13 +95,16 @@ impl Dialer {
                 Ok(None) | Err(_) => self.forget_home(greeting.address),
             }
         }
-        self.race(|attempt| self.link_at_target(attempt, greeting)).await
+        self.race(|attempt| async move { self.greet(self.connect(attempt, true).await?, greeting).await }).await
     }
 
     /// Dials until a member accepts the greeting.
     pub(crate) async fn accepted_link(&self, greeting: Greeting) -> Link {
         let refused = |Refused| io::Error::other("the member has refused the greeting");
-        self.race(|attempt| async move { self.link_at_target(attempt, greeting).await?.map_err(refused) }).await
+        self.race(
+            |attempt| async move { self.greet(self.connect(attempt, true).await?, greeting).await?.map_err(refused) },
+        )
+        .await
     }
 
     /// Dials a member at its own address, once. That may fail, since only the target has to be reachable.
@@ -121,39 +121,11 @@ impl Dialer {
         lock(&self.homes).remove(&address);
     }
 
-    /// Without a trunk, a link gets a socket of its own. Members of the previous release refuse trunks.
-    async fn link_at_target(&self, attempt: u32, greeting: Greeting) -> io::Result<Result<Link, Refused>> {
-        let dial = || self.dial_trunk(attempt, greeting.address).boxed();
-        let stream = match self.trunks.open(Route::Target(&self.address()?), dial).await {
-            Some(tunnel) => Box::new(tunnel),
-            None => Box::pin(self.connect(attempt, true)).await?,
-        };
-        self.greet(stream, greeting).await
-    }
-
     async fn link_to(&self, member: &Suggestion, greeting: Greeting) -> Option<Link> {
         let name = (self.target.address)().filter(|_| self.target.is_service)?;
-        let dial = || {
-            async {
-                let socket = TcpStream::connect((member.host.as_str(), member.port)).await.ok()?;
-                open_trunk(self.prepare(socket, &name, true).await.ok()?, None, greeting.address).await.ok()?
-            }
-            .boxed()
-        };
-        let tunnel = self.trunks.open(Route::Member(member.process), dial).await?;
-        let link = self.greet(Box::new(tunnel), greeting).await.ok()?.ok()?;
+        let socket = TcpStream::connect((member.host.as_str(), member.port)).await.ok()?;
+        let link = self.greet(self.prepare(socket, &name, true).await.ok()?, greeting).await.ok()?.ok()?;
         (link.process == member.process).then_some(link)
-    }
-
-    /// Dials until a member answers the greeting of a trunk. `None` if it refuses.
-    async fn dial_trunk(&self, first_attempt: u32, address: SocketAddr) -> Option<Dialed> {
-        let attempt = |attempt: u32| async move {
-            let name = self.address()?;
-            open_trunk(self.connect_to(&name, first_attempt.saturating_add(attempt), true).await?, Some(name), address)
-                .await
-        };
-        // The connections that wait for this dial may hold all shared permits.
-        self.race_with(&Semaphore::new(EXTRA_ATTEMPTS_MAX), attempt).await
     }
 
     /// Dials until a connection is open.
@@ -175,15 +147,8 @@ impl Dialer {
         }
     }
 
-    fn race<T, F: Future<Output = io::Result<T>>>(&self, attempt: impl Fn(u32) -> F) -> impl Future<Output = T> {
-        self.race_with(&self.extra_attempts, attempt)
-    }
-
     /// One attempt at a time waits long, in case its member is only slow. Short extra ones look for another member.
-    async fn race_with<T, F>(&self, extra_attempts: &Semaphore, attempt: impl Fn(u32) -> F) -> T
-    where
-        F: Future<Output = io::Result<T>>,
-    {
+    async fn race<T, F: Future<Output = io::Result<T>>>(&self, attempt: impl Fn(u32) -> F) -> T {
         let mut attempts = FuturesUnordered::new();
         let mut long_attempts = 0_u32;
         let mut next = Instant::now();
@@ -194,7 +159,7 @@ impl Dialer {
             let interval = (QUICK_INTERVAL * round.saturating_sub(QUICK_ATTEMPTS - 1).max(1)).min(INTERVAL_MAX);
             let is_long = !self.target.is_service && has_new_address() || long_attempts == 0;
             // A second attempt at the same member would only add to the load of a slow path, such as a port forwarding.
-            let permit = (!is_long && self.target.is_service).then(|| extra_attempts.try_acquire().ok()).flatten();
+            let permit = (!is_long && self.target.is_service).then(|| self.extra_attempts.try_acquire().ok()).flatten();
             if is_long || permit.is_some() {
                 let limited = timeout(if is_long { DIAL_TIMEOUT } else { interval * 5 / 2 }, attempt(round));
                 attempts.push(limited.map(move |outcome| (outcome, permit)));
@@ -219,24 +184,16 @@ impl Dialer {
         }
     }
 
-    fn address(&self) -> io::Result<String> {
-        (self.target.address)().ok_or_else(|| io::Error::other("no member is available"))
-    }
-
     async fn connect(&self, attempt: u32, may_add_tls: bool) -> io::Result<Stream> {
-        self.connect_to(&self.address()?, attempt, may_add_tls).await
-    }
-
-    async fn connect_to(&self, name: &str, attempt: u32, may_add_tls: bool) -> io::Result<Stream> {
-        self.prepare(TcpStream::connect(self.resolve(name, attempt).await?).await?, name, may_add_tls).await
+        let name = (self.target.address)().ok_or_else(|| io::Error::other("no member is available"))?;
+        self.prepare(TcpStream::connect(self.resolve(&name, attempt).await?).await?, &name, may_add_tls).await
     }
 
     async fn greet(&self, mut stream: Stream, greeting: Greeting) -> io::Result<Result<Link, Refused>> {
         let nodes = self.nodes.as_ref().map(|nodes| nodes.get().copied().unwrap_or(0));
-        let answer = exchange_greeting(&mut stream, Greeting { nodes, ..greeting }).await;
-        // The member is leaving or full, so the next attempt should try another one.
-        stream.tunnel().filter(|_| answer.is_err()).into_iter().for_each(|tunnel| tunnel.trunk().withdraw());
-        let Some(welcome) = answer? else { return Ok(Err(Refused)) };
+        stream.write_all(Greeting { nodes, ..greeting }.to_string().as_bytes()).await?;
+        stream.flush().await?;
+        let Some(welcome) = read_welcome(&mut stream).await? else { return Ok(Err(Refused)) };
         let process = frames::number(&welcome)?;
         let chosen = welcome.get(size_of_val(&process)).copied().unwrap_or(1);
         if nodes == Some(0) && self.nodes.as_ref().is_some_and(|nodes| *nodes.get_or_init(|| chosen) != chosen) {
@@ -282,16 +239,8 @@ impl Dialer {
     }
 }
 
-/// `None` if the member refuses. `target` is the target's address, if the socket was dialed there.
-async fn open_trunk(mut stream: Stream, target: Option<String>, address: SocketAddr) -> io::Result<Option<Dialed>> {
-    let welcome = exchange_greeting(&mut stream, Greeting::new(Purpose::Trunk, address)).await?;
-    Ok(welcome.map(|welcome| Dialed::new(stream, target, &welcome)).transpose()?)
-}
-
 /// The payload of the member's first frame, or `None` if it answers with something else. Later frames stay unread.
-async fn exchange_greeting(stream: &mut Stream, greeting: Greeting) -> io::Result<Option<Vec<u8>>> {
-    stream.write_all(greeting.to_string().as_bytes()).await?;
-    stream.flush().await?;
+async fn read_welcome(stream: &mut Stream) -> io::Result<Option<Vec<u8>>> {
     let mut start = [0; WELCOME_BYTES_MIN];
     let count = stream.read(&mut start).await?;
     if count > 0 && start[0] != Kind::Welcome as u8 {
@@ -318,15 +267,15 @@ async fn look_up(name: String, names: Arc<Mutex<Lookup>>) -> io::Result<()> {
     Ok(())
 }
 
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
 #[cfg(test)]
 mod tests {
     use std::cell::Cell;
 
     use super::*;
-
-    fn dialer(target: Target) -> Dialer {
-        Dialer::new(target, Trunks::new(Arc::default(), Arc::default()), false)
-    }
 
     /// How many attempts begin until one succeeds, if each takes four intervals.
     async fn attempts(is_service: bool, address: impl Fn() -> String + Send + Sync + 'static) -> u32 {
@@ -339,7 +288,7 @@ mod tests {
                 Ok(())
             }
         };
-        dialer(target).race(attempt).await;
+        Dialer::new(target, false).race(attempt).await;
         count.get()
     }
 
@@ -353,7 +302,8 @@ mod tests {
 
     /// The most attempts that are under way at a time while this many connections dial a silent member.
     async fn attempts_max(connections: usize) -> usize {
-        let dialer = dialer(Target { address: Box::new(|| None), is_service: true, tls: None, is_plain: false });
+        let dialer =
+            Dialer::new(Target { address: Box::new(|| None), is_service: true, tls: None, is_plain: false }, false);
         let sockets = Arc::new(());
         let most = Cell::new(0);
         let attempt = |_| {

@@ -1,5 +1,4 @@
-//! The greeting and the frames of a *link*, which carries one session between a sidecar and a member (ADR 0050), and
-//! those of a [trunk](crate::trunk), which carries many links.
+//! The greeting and the frames of a *link*, the connection between a sidecar and a member (ADR 0050).
 //!
 //! A frame is one byte for its kind, the payload's length in three bytes, and the payload. All numbers are big-endian.
 //! Sidecars are not upgraded with the cluster, so nothing here may change. Both ends skip frames of unknown kinds.
@@ -13,7 +12,7 @@ pub const GREETING: &str = "RINGMASTER-SIDECAR";
 pub const TICKET_BYTES_MAX: usize = 4 << 20;
 /// How much unanswered input a sidecar keeps, and so the most that [`Begin`] can declare as in doubt.
 pub const DOUBTFUL_BYTES_MAX: usize = 256 << 10;
-/// The most bytes that either end of a link puts into one frame of a [stream](Kind::is_stream).
+/// The most bytes that either end puts into one frame of a [stream](Kind::is_stream).
 pub const CHUNK_BYTES_MAX: usize = 64 << 10;
 const HEADER_BYTES: usize = 4;
 const VERSION: &str = "1";
@@ -38,8 +37,6 @@ pub enum Purpose {
     Move,
     /// The link carries only [`Kind::Members`].
     Watch,
-    /// The socket becomes a [trunk](crate::trunk).
-    Trunk,
 }
 
 impl Purpose {
@@ -48,7 +45,6 @@ impl Purpose {
             Self::Serve => "serve",
             Self::Move => "move",
             Self::Watch => "watch",
-            Self::Trunk => "trunk",
         }
     }
 }
@@ -63,7 +59,7 @@ impl Greeting {
     #[must_use]
     pub fn parse(words: &[&[u8]]) -> Option<Self> {
         let [first, version, purpose, address, rest @ ..] = words else { return None };
-        let mut purposes = [Purpose::Serve, Purpose::Move, Purpose::Watch, Purpose::Trunk].into_iter();
+        let mut purposes = [Purpose::Serve, Purpose::Move, Purpose::Watch].into_iter();
         (*first == GREETING.as_bytes() && *version == VERSION.as_bytes()).then_some(())?;
         let purpose = purposes.find(|known| known.word().as_bytes() == *purpose)?;
         let nodes = rest.first().and_then(|nodes| std::str::from_utf8(nodes).ok()?.parse().ok());
@@ -82,19 +78,18 @@ impl fmt::Display for Greeting {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// From the member, first: eight bytes that identify its process. If it was to choose the number of nodes, one
-    /// more byte has that number. On a trunk, two more bytes have the number of its serving thread, and how many the
-    /// member has.
+    /// more byte has that number.
     Welcome = 1,
     /// From the sidecar, before any frame but `Identity`: a [`Begin`].
     Begin = 2,
-    /// Bytes from or for the application. On a trunk, bytes of the current tunnel.
+    /// Bytes from or for the application.
     Data = 3,
     /// From the member: in eight bytes, how much of the link's input is answered by the `Data` so far. After
     /// `Receipts`, the sidecar repeats the last one ahead of further input.
     Ack = 4,
     /// From the member: the ticket that belongs to the next `Ack`, and to later ones.
     Ticket = 5,
-    /// From the member: close the application's connection. On a trunk, the sender has closed the current tunnel.
+    /// From the member: close the application's connection.
     End = 6,
     Ping = 7,
     Pong = 8,
@@ -126,20 +121,11 @@ pub enum Kind {
     /// From the member: a [`Suggestion`]. The sidecar may open a link to that member, and answer `Ready`. An empty frame
     /// after `Ready` means that the session stays, and that link is not needed.
     Suggest = 21,
-    /// On a trunk, from the sidecar: in eight bytes, a higher number than before. It opens that tunnel, and selects it.
-    Open = 22,
-    /// On a trunk: in eight bytes, the tunnel to which the sender's next frames belong.
-    Select = 23,
-    /// On a trunk: in eight bytes, how many more bytes the other end may send through the current tunnel. A negative
-    /// number takes credit back.
-    Credit = 24,
-    /// On a trunk: no more bytes follow in the current tunnel.
-    Finish = 25,
 }
 
 impl Kind {
     /// Sorted by number.
-    const ALL: [Self; 25] = [
+    const ALL: [Self; 21] = [
         Self::Welcome,
         Self::Begin,
         Self::Data,
@@ -161,10 +147,6 @@ impl Kind {
         Self::Identity,
         Self::Receipts,
         Self::Suggest,
-        Self::Open,
-        Self::Select,
-        Self::Credit,
-        Self::Finish,
     ];
 
     /// Whether only the bytes matter, and not how they are split into frames.
@@ -178,14 +160,14 @@ impl Kind {
             return payload.chunks(CHUNK_BYTES_MAX).for_each(|chunk| self.encode(chunk, output));
         }
         output.reserve(HEADER_BYTES + payload.len());
-        output.extend_from_slice(&self.header(payload.len()));
+        output.extend_from_slice(&self.header(payload));
         output.extend_from_slice(payload);
     }
 
-    /// The bytes that precede a payload of this length.
+    /// The bytes that precede `payload` in one frame.
     #[must_use]
-    pub fn header(self, len: usize) -> [u8; HEADER_BYTES] {
-        let [.., high, middle, low] = len.to_be_bytes();
+    pub fn header(self, payload: &[u8]) -> [u8; HEADER_BYTES] {
+        let [.., high, middle, low] = payload.len().to_be_bytes();
         [self as u8, high, middle, low]
     }
 }
@@ -279,7 +261,7 @@ impl Suggestion {
     }
 }
 
-/// Reads a payload that begins with a number of eight bytes.
+/// Reads the payload of [`Kind::Welcome`], [`Kind::Ack`] or [`Kind::Receipts`].
 ///
 /// # Errors
 /// The payload is too short.
@@ -400,7 +382,7 @@ mod tests {
     proptest! {
         #[test]
         fn frames_arrive_whole_however_the_bytes_are_split(
-            sent in prop::collection::vec((0..26_u8, prop::collection::vec(any::<u8>(), 0..12)), 0..12),
+            sent in prop::collection::vec((0..22_u8, prop::collection::vec(any::<u8>(), 0..12)), 0..12),
             step in 1..20_usize,
         ) {
             let mut wire = Vec::new();
@@ -457,8 +439,7 @@ mod tests {
         assert_eq!(
             names.join(" "),
             "1Welcome 2Begin 3Data 4Ack 5Ticket 6End 7Ping 8Pong 9Move 10Ready 11Handover 12Stop 13Return 14Carry \
-             15Release 16Members 17Listens 18Retired 19Identity 20Receipts 21Suggest 22Open 23Select 24Credit \
-             25Finish"
+             15Release 16Members 17Listens 18Retired 19Identity 20Receipts 21Suggest"
         );
     }
 

@@ -1,10 +1,8 @@
 //! The relay that keeps an application's connections while members are replaced or lost (ADR 0050).
 //!
-//! In: connections on a local port, and the address of a Service. It opens a link to a member for each connection, in
-//! a [`trunk`] that many links share, and copies bytes in [`frames`].
-//!
-//! It understands no cache protocol: the members tell it when to move a connection, and decide whether one can be
-//! resumed. The sidecar, `port-forward` and the playground all run this relay.
+//! In: connections on a local port, and the address of a Service. It opens a link to a member for each connection, and
+//! copies bytes in [`frames`]. It understands no cache protocol: the members tell it when to move a connection, and
+//! decide whether one can be resumed. The sidecar, `port-forward` and the playground all run this relay.
 
 mod connection;
 mod dial;
@@ -18,14 +16,12 @@ mod position;
 mod session;
 #[cfg(test)]
 mod tests;
-pub mod trunk;
-mod trunks;
 pub mod unix_socket;
 
 use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use dial::Dialer;
@@ -38,7 +34,6 @@ use rustls::ClientConfig;
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
-use trunks::Trunks;
 
 const BACKLOG: u32 = 4_096;
 /// How long a request waits for a member to accept a link. Then its connection is closed.
@@ -70,7 +65,6 @@ pub struct Counters {
     /// How many connections are open, and how many of those are only copied.
     pub open: AtomicU64,
     pub plain: AtomicU64,
-    pub trunks: AtomicU64,
     pub moved: AtomicU64,
     /// Connections that lost their member, and were offered to another one.
     pub resumed: AtomicU64,
@@ -125,9 +119,8 @@ pub fn listen_as_nodes(port: u16) -> io::Result<Vec<TcpListener>> {
 pub async fn serve(listeners: Vec<TcpListener>, unix: Option<UnixListener>, target: Target, counters: Arc<Counters>) {
     let is_plain = target.is_plain;
     let listeners: Vec<_> = listeners.into_iter().filter_map(|it| Some((it.local_addr().ok()?, it))).collect();
-    let members = Arc::<Members>::default();
-    let trunks = Trunks::new(Arc::clone(&members), Arc::clone(&counters));
-    let dialer = Dialer::new(target, trunks, listeners.iter().any(|(address, _)| Node::at(address.ip()).is_some()));
+    let dialer = Dialer::new(target, listeners.iter().any(|(address, _)| Node::at(address.ip()).is_some()));
+    let members = Members::default();
     let moves = Semaphore::new(MOVES_MAX);
     let idle_dials = Semaphore::new(IDLE_DIALS_MAX);
     let moving_tickets = Semaphore::new(memory::MOVING_TICKETS_BYTES_MAX);
@@ -156,7 +149,7 @@ async fn accept_at_port(listener: &TcpListener) -> io::Result<TcpStream> {
 /// What the connections to one target share.
 struct Relay {
     dialer: Dialer,
-    members: Arc<Members>,
+    members: Members,
     moves: Semaphore,
     /// One permit for each byte.
     moving_tickets: Semaphore,
@@ -225,10 +218,6 @@ impl Relay {
         };
         Ok(timeout(DIAL_TIMEOUT, dial).await.inspect_err(give_up)?)
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn increment(counter: &AtomicU64) {

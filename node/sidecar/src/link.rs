@@ -13,14 +13,9 @@ use tokio_rustls::client::TlsStream;
 
 use crate::frames::{CHUNK_BYTES_MAX, Decoder, InvalidFrame, Kind};
 use crate::memory::Share;
-use crate::trunk::Tunnel;
 
 /// An empty buffer that is larger than this is freed: most connections are idle most of the time.
 pub(crate) const IDLE_BYTES_MAX: usize = 512;
-/// How much a member may send through a tunnel ahead of its connection's reads.
-const WINDOW_BYTES: usize = 1 << 20;
-/// A link that is given up ends its trunk, if that has been silent for this long. No member gets less time for a `Ping`.
-const TRUNK_SILENCE_MAX: Duration = Duration::from_millis(400);
 
 thread_local! {
     /// All connections of a thread read into this buffer.
@@ -28,50 +23,22 @@ thread_local! {
 }
 
 pub(crate) trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {
-    /// Makes the kernel discard unsent input when the socket is dropped. It would otherwise keep trying for minutes, and
-    /// deliver a write long after its connection was closed.
-    fn abort(&self);
-
-    /// The socket, if it has no TLS.
-    fn plain(&self) -> Option<&TcpStream> {
-        None
-    }
-
-    fn tunnel(&mut self) -> Option<&mut Tunnel> {
-        None
-    }
+    fn socket(&self) -> &TcpStream;
 }
 
 impl Duplex for TcpStream {
-    fn abort(&self) {
-        drop(SockRef::from(self).set_linger(Some(Duration::ZERO)));
-    }
-
-    fn plain(&self) -> Option<&TcpStream> {
-        Some(self)
+    fn socket(&self) -> &TcpStream {
+        self
     }
 }
 
 impl Duplex for TlsStream<TcpStream> {
-    fn abort(&self) {
-        self.get_ref().0.abort();
+    fn socket(&self) -> &TcpStream {
+        self.get_ref().0
     }
 }
 
-impl Duplex for Tunnel {
-    /// A trunk that still answers has delivered the input, and goes on for its other tunnels.
-    fn abort(&self) {
-        if self.trunk().silence() >= TRUNK_SILENCE_MAX {
-            self.trunk().end();
-        }
-    }
-
-    fn tunnel(&mut self) -> Option<&mut Tunnel> {
-        Some(self)
-    }
-}
-
-/// A tunnel, or a socket with or without TLS.
+/// A socket, with or without TLS.
 pub(crate) type Stream = Box<dyn Duplex>;
 
 pub(crate) struct Link {
@@ -97,8 +64,7 @@ enum Sending {
 }
 
 impl Link {
-    pub(crate) fn new(mut stream: Stream, process: u64) -> Self {
-        stream.tunnel().into_iter().for_each(|tunnel| tunnel.window_bytes = WINDOW_BYTES);
+    pub(crate) fn new(stream: Stream, process: u64) -> Self {
         Self {
             stream,
             process,
@@ -124,20 +90,10 @@ impl Link {
         }
     }
 
+    /// Makes the kernel discard unsent input when the link is dropped. It would otherwise keep trying for minutes, and
+    /// deliver a write long after its connection was closed.
     pub(crate) fn abort(&self) {
-        self.stream.abort();
-    }
-
-    /// Asks the member for any frame, and clears `was_heard`.
-    pub(crate) fn ping(&mut self) {
-        self.was_heard = false;
-        self.send(Kind::Ping, &[]);
-        self.stream.tunnel().into_iter().for_each(|tunnel| tunnel.trunk().expect_answer());
-    }
-
-    /// Keeps new links out of this one's trunk.
-    pub(crate) fn withdraw_trunk(&mut self) {
-        self.stream.tunnel().into_iter().for_each(|tunnel| tunnel.trunk().withdraw());
+        drop(SockRef::from(self.stream.socket()).set_linger(Some(Duration::ZERO)));
     }
 
     pub(crate) fn is_broken(&self) -> bool {
@@ -173,7 +129,7 @@ impl Link {
     }
 
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        ready!(poll_write_and_free(&mut self.stream, &mut self.output, cx))?;
+        ready!(poll_write_all(&mut self.stream, &mut self.output, cx))?;
         let stream = Pin::new(&mut self.stream);
         if self.sending == Sending::Finishing { stream.poll_shutdown(cx) } else { stream.poll_flush(cx) }
     }
@@ -185,14 +141,10 @@ impl Link {
         handle: impl FnMut(Kind, &[u8]) -> Result<(), InvalidFrame>,
     ) -> Poll<io::Result<()>> {
         let Self { stream, decoder, read_bytes_max, was_heard, .. } = self;
-        let take = |bytes: &[u8]| {
+        poll_read(stream, cx, *read_bytes_max, |bytes| {
             *was_heard = true;
             if bytes.is_empty() { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(decoder.feed(bytes, handle)?) }
-        };
-        match stream.tunnel() {
-            Some(tunnel) => tunnel.read(Some(cx.waker()), *read_bytes_max, take),
-            None => poll_read(stream, cx, *read_bytes_max, take),
-        }
+        })
     }
 }
 
@@ -221,16 +173,6 @@ pub(crate) fn poll_write_all(
             count => drop(output.drain(..count)),
         }
     }
-    Poll::Ready(Ok(()))
-}
-
-/// Like [`poll_write_all`], for the buffer of one connection.
-pub(crate) fn poll_write_and_free(
-    stream: &mut (impl AsyncWrite + Unpin),
-    output: &mut Vec<u8>,
-    cx: &mut Context<'_>,
-) -> Poll<io::Result<()>> {
-    ready!(poll_write_all(stream, output, cx))?;
     if output.capacity() > IDLE_BYTES_MAX {
         *output = Vec::new();
     }

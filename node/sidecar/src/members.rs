@@ -38,12 +38,6 @@ pub(crate) struct Members {
     is_needed: Notify,
 }
 
-impl Processes {
-    fn doubts(&self, process: u64) -> bool {
-        self.retired.contains(&process) || !self.serving.is_empty() && !self.serving.contains(&process)
-    }
-}
-
 impl Members {
     /// Starts the watch, if it is not running.
     pub(crate) fn want(&self, address: SocketAddr) {
@@ -51,13 +45,11 @@ impl Members {
         self.is_needed.notify_one();
     }
 
-    pub(crate) fn is_doubted(&self, process: u64) -> bool {
-        self.processes.borrow().doubts(process)
-    }
-
     /// Completes once the ring no longer vouches for this process. Returns how long the process may be silent.
     pub(crate) async fn until_doubted(&self, process: u64) -> Duration {
-        let is_doubted = |known: &Processes| known.doubts(process);
+        let is_doubted = |Processes { serving, retired }: &Processes| {
+            retired.contains(&process) || !serving.is_empty() && !serving.contains(&process)
+        };
         let mut processes = self.processes.subscribe();
         let is_retired = processes.wait_for(is_doubted).await.is_ok_and(|known| known.retired.contains(&process));
         if is_retired { RETIRED_TIMEOUT } else { UNLISTED_TIMEOUT }
@@ -89,6 +81,5 @@ impl Members {
             Ok(())
         };
         while let Ok(Ok(())) = timeout(SILENCE_MAX, poll_fn(|cx| link.poll_receive(cx, update))).await {}
-        link.withdraw_trunk();
     }
 }

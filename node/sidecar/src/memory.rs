@@ -12,10 +12,8 @@ const AHEAD_BYTES_MAX: usize = 64 << 20;
 pub(crate) const MOVING_TICKETS_BYTES_MAX: usize = 24 << 20;
 /// While memory is scarce, a connection still reads, and keeps, this much at a time.
 pub(crate) const SMALL_BYTES: usize = 4 << 10;
-/// The window of a tunnel is at most 1/N of the memory that is left.
-const WINDOW_DIVISOR: usize = 64;
 
-/// One connection's or trunk's part of the total.
+/// One connection's part of the total.
 pub(crate) struct Share<'a> {
     total: &'a AtomicUsize,
     bytes: usize,
@@ -44,10 +42,6 @@ impl<'a> Share<'a> {
 
     pub(crate) fn read_bytes_max(&self) -> usize {
         if self.is_scarce() { SMALL_BYTES } else { CHUNK_BYTES_MAX }
-    }
-
-    pub(crate) fn window_bytes_max(&self) -> usize {
-        TOTAL_BYTES_MAX.saturating_sub(self.total.load(Ordering::Relaxed)) / WINDOW_DIVISOR
     }
 
     pub(crate) fn ticket_bytes_max(&self) -> usize {

@@ -10,7 +10,7 @@ use tokio::io::AsyncWrite;
 use tokio::time::{Sleep, sleep};
 
 use crate::frames::CHUNK_BYTES_MAX;
-use crate::link::poll_write_and_free;
+use crate::link::poll_write_all;
 
 /// How long the application may take for one chunk that was read ahead. Members have the same limit for their clients.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -45,13 +45,13 @@ impl Output {
         cx: &mut Context<'_>,
     ) -> Poll<io::Result<()>> {
         while let Some(oldest) = self.older.front_mut() {
-            if poll_write_and_free(application, oldest, cx)?.is_pending() {
+            if poll_write_all(application, oldest, cx)?.is_pending() {
                 ready!(self.stall.get_or_insert_with(|| Box::pin(sleep(STALL_TIMEOUT))).as_mut().poll(cx));
                 return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
             }
             self.older.pop_front();
             self.stall = None;
         }
-        poll_write_and_free(application, &mut self.newest, cx)
+        poll_write_all(application, &mut self.newest, cx)
     }
 }

@@ -1,18 +1,18 @@
-//! A cluster whose sidecar reaches it through a relay, which can hold back and cut the trunks. To the sidecar, that is
+//! A cluster whose sidecar reaches it through a relay, which can hold back and cut the links. To the sidecar, that is
 //! how a crashed or a paused member looks.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
-use std::io::{BufRead, BufReader, Read, Write};
+use std::collections::BTreeMap;
+use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::ops::Deref;
-use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, RwLock, RwLockWriteGuard};
+use std::sync::atomic::{AtomicU16, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use ringmaster_node::{ClientStats, SampleValue};
 use ringmaster_sidecar::Loss;
-use ringmaster_sidecar::frames::{Decoder, Kind, number};
+use ringmaster_sidecar::frames::{Decoder, Kind};
 
 use super::harness::{Client, until};
 use super::sidecar_site::Site;
@@ -27,27 +27,24 @@ pub enum Direction {
     Replies,
 }
 
-/// One trunk of the sidecar.
-pub struct Trunk {
+/// One link of the sidecar.
+pub struct Link {
     sidecar: TcpStream,
     member: TcpStream,
-    state: Mutex<TrunkState>,
+    state: Mutex<LinkState>,
 }
 
 #[derive(Default)]
-struct TrunkState {
+struct LinkState {
     holds: Option<Direction>,
     held: Vec<u8>,
-    /// The tunnels with held requests that the member has not closed.
-    waiting: BTreeSet<u64>,
-    /// The member has sent `Data` on a link since the trunk began to hold its output back.
+    /// The member has sent `Data` since the link began to hold its output back.
     has_replied: bool,
 }
 
 pub struct FaultySite {
     site: Site,
-    trunks: Arc<Mutex<Vec<Arc<Trunk>>>>,
-    pause: Arc<RwLock<()>>,
+    links: Arc<Mutex<Vec<Arc<Link>>>>,
     closes: RefCell<BTreeMap<&'static str, u64>>,
 }
 
@@ -62,11 +59,10 @@ impl Deref for FaultySite {
 impl FaultySite {
     /// The Service leads to member 1.
     pub fn new(shape: Shape, port_of: fn(&Member) -> u16) -> Self {
-        let trunks = Arc::default();
-        let pause = Arc::default();
-        let site = Site::with_relays(shape, port_of, |member| relay(member, Arc::clone(&trunks), Arc::clone(&pause)));
+        let links = Arc::default();
+        let site = Site::with_relay(shape, port_of, |service| relay(service, Arc::clone(&links)));
         site.route_to(1);
-        Self { site, trunks, pause, closes: RefCell::default() }
+        Self { site, links, closes: RefCell::default() }
     }
 
     /// A connection that a member has accepted.
@@ -76,16 +72,11 @@ impl FaultySite {
         client
     }
 
-    /// Holds one direction of all present trunks back.
+    /// Holds one direction of all present links back.
     pub fn hold(&self, direction: Direction) -> Held {
-        let trunks = std::mem::take(&mut *self.trunks.lock().unwrap());
-        trunks.iter().for_each(|trunk| trunk.state.lock().unwrap().holds = Some(direction));
-        Held(trunks, direction)
-    }
-
-    /// Stops all trunks, as a paused sidecar would, until the result is dropped.
-    pub fn pause(&self) -> RwLockWriteGuard<'_, ()> {
-        self.pause.write().unwrap()
+        let links = std::mem::take(&mut *self.links.lock().unwrap());
+        links.iter().for_each(|link| link.state.lock().unwrap().holds = Some(direction));
+        Held(links, direction)
     }
 
     /// The reasons of the closes that the sidecar and the members have counted since the last call.
@@ -105,71 +96,64 @@ impl FaultySite {
     }
 }
 
-/// Listens on the returned port, leads each trunk to the port `member`, and adds it to `trunks`.
-fn relay(member: u16, trunks: Arc<Mutex<Vec<Arc<Trunk>>>>, pause: Arc<RwLock<()>>) -> u16 {
+/// Listens on the returned port, leads each connection to `service`, and adds those of sessions to `links`.
+fn relay(service: Arc<AtomicU16>, links: Arc<Mutex<Vec<Arc<Link>>>>) -> Arc<AtomicU16> {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
     std::thread::spawn(move || {
         for sidecar in listener.incoming().flatten() {
-            let Ok(mut member) = TcpStream::connect(("127.0.0.1", member)) else { continue };
-            let mut greeting = String::new();
-            drop(BufReader::new(&sidecar).read_line(&mut greeting));
-            let mut trunks = trunks.lock().unwrap();
-            drop(member.write_all(greeting.as_bytes()));
-            trunks.push(Trunk::start(sidecar, member, &pause));
+            let Ok(member) = TcpStream::connect(("127.0.0.1", service.load(Ordering::SeqCst))) else { continue };
+            let mut greeting = [0; 64];
+            let is_watch = sidecar.peek(&mut greeting).is_ok() && greeting.windows(5).any(|word| word == b"watch");
+            let mut links = links.lock().unwrap();
+            let link = Link::start(sidecar, member);
+            links.extend((!is_watch).then_some(link));
         }
     });
-    port
+    Arc::new(port.into())
 }
 
-/// Trunks of which one direction is held back.
-pub struct Held(Vec<Arc<Trunk>>, Direction);
+/// Links of which one direction is held back.
+pub struct Held(Vec<Arc<Link>>, Direction);
 
 impl Held {
     /// Waits until a request was held back, or until a member has replied or blocked.
     pub fn until_lost(&self) {
-        let any = |holds: fn(&TrunkState) -> bool| self.0.iter().any(|trunk| holds(&trunk.state.lock().unwrap()));
+        let any = |holds: fn(&LinkState) -> bool| self.0.iter().any(|link| holds(&link.state.lock().unwrap()));
         let began = Instant::now();
         until("something is held back", || match self.1 {
-            Direction::Requests => any(|state| !state.waiting.is_empty()),
+            Direction::Requests => any(|state| !state.held.is_empty()),
             Direction::Replies => any(|state| state.has_replied) || began.elapsed() > REPLY_PATIENCE,
         });
     }
 
-    /// Ends the trunks for the sidecar. Their members notice nothing until this value is dropped.
+    /// Ends the links for the sidecar. Their members notice nothing until this value is dropped.
     pub fn cut(&self) {
-        self.0.iter().for_each(|trunk| drop(trunk.sidecar.shutdown(Shutdown::Both)));
+        self.0.iter().for_each(|link| drop(link.sidecar.shutdown(Shutdown::Both)));
     }
 
-    /// Delivers the held requests, as if their members had been paused, and waits until the members end their links.
+    /// Delivers the held requests, as if their members had been paused, and waits until the members end the links.
     pub fn deliver_late(self) {
-        for trunk in &self.0 {
-            let mut late = std::mem::take(&mut trunk.state.lock().unwrap().held);
-            for tunnel in &trunk.state.lock().unwrap().waiting {
-                Kind::Select.encode(&tunnel.to_be_bytes(), &mut late);
-                Kind::Credit.encode(&i64::MAX.to_be_bytes(), &mut late);
-                Kind::Finish.encode(&[], &mut late);
-            }
-            drop((&trunk.member).write_all(&late));
-            let has_ended = || trunk.state.lock().unwrap().waiting.is_empty() || Arc::strong_count(trunk) == 1;
-            until("the member has ended the links", has_ended);
+        for link in self.0.iter().filter(|link| !link.state.lock().unwrap().held.is_empty()) {
+            drop((&link.member).write_all(&link.state.lock().unwrap().held));
+            drop(link.member.shutdown(Shutdown::Write));
+            until("the member has ended the link", || Arc::strong_count(link) == 1);
         }
     }
 }
 
-impl Trunk {
-    fn start(sidecar: TcpStream, member: TcpStream, pause: &Arc<RwLock<()>>) -> Arc<Self> {
+impl Link {
+    fn start(sidecar: TcpStream, member: TcpStream) -> Arc<Self> {
         [&sidecar, &member].iter().for_each(|stream| stream.set_nodelay(true).unwrap());
-        let trunk = Arc::new(Self { sidecar, member, state: Mutex::default() });
+        let link = Arc::new(Self { sidecar, member, state: Mutex::default() });
         for direction in [Direction::Requests, Direction::Replies] {
-            let trunk = Arc::clone(&trunk);
-            let pause = Arc::clone(pause);
-            std::thread::spawn(move || trunk.copy(direction, &pause));
+            let link = Arc::clone(&link);
+            std::thread::spawn(move || link.copy(direction));
         }
-        trunk
+        link
     }
 
-    fn copy(&self, direction: Direction, pause: &RwLock<()>) {
+    fn copy(&self, direction: Direction) {
         let (mut from, mut to) = if direction == Direction::Requests {
             (&self.sidecar, &self.member)
         } else {
@@ -177,30 +161,17 @@ impl Trunk {
         };
         let mut buffer = vec![0; 64 << 10];
         let mut decoder = Decoder::default();
-        let mut links = BTreeMap::<u64, Decoder>::new();
-        let mut tunnel = 0;
         while let Ok(count @ 1..) = from.read(&mut buffer) {
-            drop(pause.read());
             let bytes = &buffer[..count];
             let mut state = self.state.lock().unwrap();
             let is_held = state.holds == Some(direction);
-            let fed = decoder.feed(bytes, |kind, payload| {
-                match (kind, direction) {
-                    (Kind::Open | Kind::Select, _) => tunnel = number(payload)?,
-                    // A watch does not end with its input.
-                    (Kind::Data, Direction::Requests) if payload.windows(7).any(|word| word == b" watch ") => {}
-                    (Kind::Data, Direction::Requests) if is_held => _ = state.waiting.insert(tunnel),
-                    (Kind::End, Direction::Replies) => _ = state.waiting.remove(&tunnel),
-                    (Kind::Data, Direction::Replies) => links.entry(tunnel).or_default().feed(payload, |kind, _| {
-                        state.has_replied |= is_held && kind == Kind::Data;
-                        Ok(())
-                    })?,
-                    _ => {}
-                }
-                Ok(())
-            });
-            fed.unwrap();
-            if is_held && direction == Direction::Requests {
+            if direction == Direction::Replies {
+                let fed = decoder.feed(bytes, |kind, _| {
+                    state.has_replied |= is_held && kind == Kind::Data;
+                    Ok(())
+                });
+                fed.unwrap();
+            } else if is_held {
                 state.held.extend_from_slice(bytes);
             }
             drop(state);
@@ -216,6 +187,6 @@ impl Trunk {
 
 impl Drop for Held {
     fn drop(&mut self) {
-        self.0.iter().for_each(|trunk| drop(trunk.member.shutdown(Shutdown::Both)));
+        self.0.iter().for_each(|link| drop(link.member.shutdown(Shutdown::Both)));
     }
 }

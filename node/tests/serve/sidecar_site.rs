@@ -1,6 +1,5 @@
 //! A cluster, and a sidecar whose Service leads to one member at a time.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
 
@@ -25,7 +24,7 @@ pub struct Site {
 impl Site {
     /// The Service leads to member 2.
     pub fn new(shape: Shape, port_of: fn(&Member) -> u16) -> Self {
-        Self::with_relays(shape, port_of, |member| member)
+        Self::with_relay(shape, port_of, |service| service)
     }
 
     /// Like [`Self::new`], with a sidecar that shows cluster clients several nodes.
@@ -40,13 +39,16 @@ impl Site {
         self.sidecar = Sidecar::new(move || Some(service.load(Ordering::SeqCst)), None, true);
     }
 
-    /// `relay` gets a member's port, and returns the one that the sidecar dials instead.
-    pub fn with_relays(shape: Shape, port_of: fn(&Member) -> u16, relay: impl Fn(u16) -> u16) -> Self {
+    /// `relay` gets the Service's port, and returns the one that the sidecar dials.
+    pub fn with_relay(
+        shape: Shape,
+        port_of: fn(&Member) -> u16,
+        relay: impl FnOnce(Arc<AtomicU16>) -> Arc<AtomicU16>,
+    ) -> Self {
         let cluster = InProcessCluster::new("sidecar", shape);
-        let relays = BTreeMap::from_iter(cluster.members.iter().map(port_of).map(|port| (port, relay(port))));
         let service = Arc::<AtomicU16>::default();
-        let chosen = Arc::clone(&service);
-        let sidecar = Sidecar::start(move || relays.get(&chosen.load(Ordering::SeqCst)).copied(), None);
+        let dialed = relay(Arc::clone(&service));
+        let sidecar = Sidecar::start(move || Some(dialed.load(Ordering::SeqCst)), None);
         let site = Self { sidecar, cluster, service, port_of };
         site.route_to(2);
         assert_eq!(site.direct().ask("DEL a b"), "0");

@@ -265,8 +265,7 @@ impl Connection {
                 self.turns = 0;
                 tokio::task::yield_now().await;
             }
-            // A trunk gathers the replies of its sessions anyway.
-            if (1..LONG_BYTES).contains(&self.replies.writable_bytes()) && self.sidecar.is_none() {
+            if (1..LONG_BYTES).contains(&self.replies.writable_bytes()) {
                 let_others_execute().await;
             }
             match std::future::poll_fn(|cx| self.poll_event(cx)).await {

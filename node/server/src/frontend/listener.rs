@@ -248,7 +248,6 @@ impl ThreadArgs {
         // Without a ring there is nothing to serve, and clients get an error.
         let rings = shared.rings.get().cloned().unwrap_or_else(|| watch::channel(None).1);
         let thread = Rc::new(Thread {
-            number,
             rings: Rings::new(shared.holder, rings),
             waiters: Waiters::new(signal),
             scripts: Runner::new(Arc::clone(&shared)),

@@ -106,7 +106,11 @@ impl ProtocolPorts {
                 if !stays {
                     // Disconnect the port's clients: those without a password must not stay once the bucket requires
                     // one.
-                    thread.shared.registry.close_all_at(*port);
+                    let clients = thread.shared.registry.all();
+                    clients
+                        .iter()
+                        .filter(|client| client.laddr.port() == *port)
+                        .for_each(|client| client.request_close());
                 }
                 stays
             });

@@ -1,4 +1,4 @@
-//! Accepts a sidecar's greeting, and runs the session, the watch or the trunk that it is for (ADR 0050).
+//! Accepts a sidecar's link after its greeting, and runs the session or the watch that it is for (ADR 0050).
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -13,7 +13,7 @@ use ringmaster_runtime::env::wall_now_ms;
 use ringmaster_sidecar::frames::{Begin, Greeting, Kind, Purpose};
 
 use super::connection::Connection;
-use super::{memcached, trunk};
+use super::memcached;
 use crate::commands::moment::Moment;
 use crate::net::link::Link;
 use crate::net::stream::ClientStream;
@@ -60,17 +60,12 @@ pub(super) fn serve(
     port: Port,
 ) -> Pin<Box<dyn Future<Output = ()>>> {
     Box::pin(async move {
-        let is_wanted = |ring: &Ring| {
-            matches!(purpose, Purpose::Serve | Purpose::Trunk) || takes_clients(ring, thread.shared.holder.member)
-        };
+        let is_wanted = |ring: &Ring| purpose == Purpose::Serve || takes_clients(ring, thread.shared.holder.member);
         let Some(topology) = thread.rings.newest().filter(|topology| is_wanted(&topology.ring)) else { return };
         let chosen = (nodes == Some(0)).then(|| best_count(&topology));
         drop(topology);
         let nodes = SidecarNodes { address, count: chosen.or(nodes).unwrap_or(1) };
         registration.client.has_sidecar.store(true, Ordering::Relaxed);
-        if purpose == Purpose::Trunk {
-            return Box::pin(trunk::serve(&thread, stream, registration, &port)).await;
-        }
         let link = Rc::new(Link::new(stream));
         link.send(Kind::Welcome, &[&thread.shared.holder.boot.0.to_be_bytes(), chosen.as_slice()].concat());
         if purpose == Purpose::Watch {
@@ -159,7 +154,7 @@ async fn receive<T>(
     let mut closed = pin!(client.close_requested());
     poll_fn(|cx| {
         let polled = read(cx);
-        count_as_client_memory(thread, client, link.held_bytes());
+        count_as_client_memory(thread, link, client);
         let is_broken = matches!(link.poll_flush(cx), Poll::Ready(Err(_)));
         if is_broken || closed.as_mut().poll(cx).is_ready() { Poll::Ready(None) } else { polled }
     })
@@ -169,7 +164,6 @@ async fn receive<T>(
 /// Tells a sidecar which processes serve clients, for as long as this member is one that stays.
 async fn watch(thread: &Thread, link: &Link, client: &Client) {
     client.is_unlisted.store(true, Ordering::Relaxed);
-    client.names.lock().name = "ringmaster-sidecar".to_owned();
     let mut rings = thread.shared.rings.get().cloned();
     let mut sent = None;
     while let Some(topology) = thread.rings.newest().filter(|it| takes_clients(&it.ring, thread.shared.holder.member)) {

@@ -2,18 +2,17 @@
 //! the application's bytes, and writes become frames.
 //!
 //! Writes are only queued. The task that runs the connection flushes the link whenever the connection waits, so a reply
-//! and its `Ack` travel together. Only a long string goes into the tunnel at once, which saves a copy.
+//! and its `Ack` share a system call. Only a long string is written at once, because copying it would cost more.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::future::poll_fn;
-use std::io;
+use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use ringmaster_sidecar::frames::{Begin, CHUNK_BYTES_MAX, Decoder, Identity, InvalidFrame, Kind, number};
-use ringmaster_sidecar::trunk::{Socket, WRITE_BYTES_MAX};
 use tokio::time::{Sleep, sleep, timeout};
 
 use super::stream::ClientStream;
@@ -26,10 +25,8 @@ const CONTROL_BYTES_MAX: usize = 64;
 /// How long the sidecar may take to read the last frames, and then to close the link.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// A string of this length is long.
-const LONG_BYTES_MIN: usize = 4 << 10;
-/// How much the sidecar may send through a tunnel ahead of its session's reads.
-const WINDOW_BYTES: usize = 512 << 10;
+/// How much of a long string one system call writes at most.
+const DIRECT_BYTES_MAX: usize = 32 * CHUNK_BYTES_MAX;
 /// An empty buffer that is larger than this is freed.
 const IDLE_BYTES_MAX: usize = 1 << 10;
 
@@ -94,10 +91,7 @@ enum Phase {
 }
 
 impl Link {
-    pub(crate) fn new(mut stream: ClientStream) -> Self {
-        if let ClientStream::Tunnel { tunnel, .. } = &mut stream {
-            tunnel.window_bytes = WINDOW_BYTES;
-        }
+    pub(crate) fn new(stream: ClientStream) -> Self {
         Self(RefCell::new(State {
             stream,
             decoder: Decoder::default(),
@@ -277,7 +271,7 @@ impl Link {
             if state.output.len() >= CHUNK_BYTES_MAX {
                 break;
             }
-            let mut taken = if part.len() >= LONG_BYTES_MIN { state.write_directly(kind, part) } else { 0 };
+            let mut taken = if part.len() >= CHUNK_BYTES_MAX { state.write_directly(kind, part) } else { 0 };
             if taken == 0 {
                 let start = part.get(..CHUNK_BYTES_MAX).unwrap_or(part);
                 kind.encode(start, &mut state.output);
@@ -294,14 +288,14 @@ impl Link {
 
 impl State {
     /// Writes the queued frames and the start of `bytes` without copying them, and returns the length of that start.
-    /// If the tunnel takes only a part of a frame, the rest is queued. A failure shows when the link is flushed.
+    /// If the socket takes only a part of a frame, the rest is queued. A failure shows when the link is flushed.
     fn write_directly(&mut self, kind: Kind, bytes: &[u8]) -> usize {
-        let ClientStream::Tunnel { tunnel, .. } = &self.stream else { return 0 };
-        let chunks = bytes.get(..WRITE_BYTES_MAX - CHUNK_BYTES_MAX).unwrap_or(bytes).chunks(CHUNK_BYTES_MAX);
-        let frames: Vec<_> = chunks.map(|chunk| (kind.header(chunk.len()), chunk)).collect();
+        let ClientStream::Plain(socket) = &self.stream else { return 0 };
+        let chunks = bytes.get(..DIRECT_BYTES_MAX).unwrap_or(bytes).chunks(CHUNK_BYTES_MAX);
+        let frames: Vec<_> = chunks.map(|chunk| (kind.header(chunk), chunk)).collect();
         let parts = frames.iter().flat_map(|(header, chunk)| [&header[..], chunk]);
-        let parts: Vec<_> = std::iter::once(&self.output[..]).chain(parts).collect();
-        let Poll::Ready(Ok(mut written)) = tunnel.write(None, &parts) else { return 0 };
+        let slices: Vec<_> = std::iter::once(&self.output[..]).chain(parts).map(IoSlice::new).collect();
+        let mut written = socket.try_write_vectored(&slices).unwrap_or(0);
         written -= self.output.drain(..written.min(self.output.len())).len();
         let mut taken = 0;
         for (header, chunk) in &frames {
@@ -318,7 +312,12 @@ impl State {
     }
 
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        ready!(self.stream.poll_write_all(cx, &mut self.output))?;
+        while !self.output.is_empty() {
+            match ready!(self.stream.poll_write(cx, &self.output))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                count => drop(self.output.drain(..count)),
+            }
+        }
         if self.output.capacity() > IDLE_BYTES_MAX {
             self.output = Vec::new();
         }
@@ -371,24 +370,16 @@ impl State {
     /// Reads once, and appends the application's bytes to `into`. An invalid frame ends the link.
     fn poll_decode(&mut self, cx: &mut Context<'_>, into: &mut Vec<u8>) -> Poll<()> {
         let Self { stream, decoder, output, received, .. } = self;
-        let mut decode = |frames: &[u8]| {
-            !frames.is_empty()
-                && decoder.feed(frames, |kind, payload| received.handle(kind, payload, into, output)).is_ok()
-        };
-        let is_open = if let ClientStream::Tunnel { tunnel, .. } = stream {
-            tunnel.read(Some(cx.waker()), CHUNK_BYTES_MAX, decode)
-        } else {
-            let mut frames = FRAMES.take();
-            frames.reserve(CHUNK_BYTES_MAX);
-            let is_open = stream.poll_read_buf(cx, &mut frames).map(|_| decode(&frames));
-            frames.clear();
-            FRAMES.set(frames);
-            is_open
-        };
+        let mut frames = FRAMES.take();
+        frames.reserve(CHUNK_BYTES_MAX);
+        let read = stream.poll_read_buf(cx, &mut frames);
+        let decoded = decoder.feed(&frames, |kind, payload| received.handle(kind, payload, into, output));
         if received.has_begun {
             decoder.bytes_max = CONTROL_BYTES_MAX;
         }
-        is_open.map(|is_open| self.is_closed = !is_open)
+        frames.clear();
+        FRAMES.set(frames);
+        read.map(|read| self.is_closed = !matches!(read, Ok(1..)) || decoded.is_err())
     }
 }
 

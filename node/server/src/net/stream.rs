@@ -1,5 +1,5 @@
-//! A client's byte stream: a socket, a TLS session, a [`Tunnel`] in a sidecar's trunk, or a [`Link`] over any of them.
-//! For a plain socket, each method only calls the socket.
+//! A client's byte stream: a socket, a TLS session, or a sidecar's [`Link`] over either. For a plain socket, each method
+//! only calls the socket.
 //!
 //! This module hides two ways in which TLS differs from a socket. First, decrypted bytes may be buffered while the
 //! socket is not readable. Every read therefore returns all of them, and only the handshake may leave some behind.
@@ -14,10 +14,9 @@ use std::io::{self, BufRead, Read, Write};
 use std::net::Shutdown;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
-use std::task::{Context, Poll, Waker, ready};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use ringmaster_sidecar::trunk::{Socket, Tunnel};
 use rustls::{Connection, IoState};
 use socket2::SockRef;
 use tokio::io::{AsyncReadExt, AsyncWrite, Interest, ReadBuf};
@@ -45,7 +44,6 @@ thread_local! {
 pub(crate) enum ClientStream {
     Plain(TcpStream),
     Tls(Box<TlsStream>),
-    Tunnel { tunnel: Tunnel, is_over_tls: bool },
     Sidecar(Rc<Link>),
 }
 
@@ -91,7 +89,6 @@ impl ClientStream {
         match self {
             Self::Plain(_) => false,
             Self::Tls(_) => true,
-            Self::Tunnel { is_over_tls, .. } => *is_over_tls,
             Self::Sidecar(link) => link.is_over_tls(),
         }
     }
@@ -101,17 +98,16 @@ impl ClientStream {
         match self {
             Self::Plain(_) => 0,
             Self::Tls(tls) => TLS_BYTES.saturating_add(tls.unsent.len),
-            Self::Tunnel { tunnel, .. } => tunnel.input_bytes(),
             Self::Sidecar(link) => link.held_bytes(),
         }
     }
 
-    /// `None` for a tunnel and a link, which are closed in their own ways.
-    pub(crate) fn socket(&self) -> Option<&TcpStream> {
+    /// `None` for a link, which is closed in its own way.
+    fn socket(&self) -> Option<&TcpStream> {
         match self {
             Self::Plain(socket) => Some(socket),
             Self::Tls(tls) => Some(&tls.socket),
-            Self::Tunnel { .. } | Self::Sidecar(_) => None,
+            Self::Sidecar(_) => None,
         }
     }
 
@@ -121,7 +117,6 @@ impl ClientStream {
             Self::Plain(socket) => socket.poll_read_ready(cx),
             Self::Tls(tls) if tls.has_buffered => Poll::Ready(Ok(())),
             Self::Tls(tls) => tls.socket.poll_read_ready(cx),
-            Self::Tunnel { tunnel, .. } => tunnel.read(Some(cx.waker()), 0, |_| Ok(())),
             Self::Sidecar(link) => link.poll_read_ready(cx),
         }
     }
@@ -132,7 +127,6 @@ impl ClientStream {
         match self {
             Self::Plain(socket) => pin!(socket.read_buf(into)).poll(cx),
             Self::Tls(tls) => tls.poll_read(cx, into),
-            Self::Tunnel { tunnel, .. } => read_tunnel(tunnel, Some(cx.waker()), into),
             Self::Sidecar(link) => link.poll_read_buf(cx, into),
         }
     }
@@ -142,7 +136,6 @@ impl ClientStream {
         match self {
             Self::Plain(socket) => Pin::new(socket).poll_write(cx, bytes),
             Self::Tls(tls) => tls.poll_write(cx, bytes),
-            Self::Tunnel { tunnel, .. } => tunnel.write(Some(cx.waker()), &[bytes]),
             Self::Sidecar(_) => self.poll_write_parts(cx, std::iter::once(bytes)),
         }
     }
@@ -167,7 +160,6 @@ impl ClientStream {
                 }
                 tls.poll_write(cx, &chunk)
             }
-            Self::Tunnel { tunnel, .. } => tunnel.write(Some(cx.waker()), &parts.collect::<Vec<_>>()),
             Self::Sidecar(link) => {
                 ready!(link.poll_write_ready(cx))?;
                 Poll::Ready(link.try_write(parts))
@@ -177,13 +169,12 @@ impl ClientStream {
 
     /// Whether the peer has closed its sending side, even if unread bytes are left.
     pub(crate) fn has_peer_closed(&self, cx: &mut Context<'_>) -> bool {
-        match self {
-            Self::Tunnel { tunnel, .. } => tunnel.is_finished(cx.waker()),
-            Self::Sidecar(link) => link.has_peer_closed(cx),
-            Self::Plain(_) | Self::Tls(_) => self.socket().is_some_and(|socket| {
-                matches!(pin!(socket.ready(Interest::READABLE)).poll(cx), Poll::Ready(Ok(ready)) if ready.is_read_closed())
-            }),
+        if let Self::Sidecar(link) = self {
+            return link.has_peer_closed(cx);
         }
+        self.socket().is_some_and(|socket| {
+            matches!(pin!(socket.ready(Interest::READABLE)).poll(cx), Poll::Ready(Ok(ready)) if ready.is_read_closed())
+        })
     }
 
     pub(crate) async fn readable(&self) -> io::Result<()> {
@@ -194,7 +185,6 @@ impl ClientStream {
         poll_fn(|cx| match self {
             Self::Plain(socket) => socket.poll_write_ready(cx),
             Self::Tls(tls) => tls.socket.poll_write_ready(cx),
-            Self::Tunnel { tunnel, .. } => tunnel.write(Some(cx.waker()), &[]).map_ok(drop),
             Self::Sidecar(link) => link.poll_write_ready(cx),
         })
         .await
@@ -215,7 +205,6 @@ impl ClientStream {
                 let TlsStream { socket, session, has_buffered, .. } = &mut **tls;
                 receive(session, has_buffered, &mut TrySocket(socket), into)
             }
-            Self::Tunnel { tunnel, .. } => as_result(read_tunnel(tunnel, None, into)),
             Self::Sidecar(link) => link.try_read_buf(into),
         }
     }
@@ -227,7 +216,6 @@ impl ClientStream {
                 let TlsStream { socket, session, unsent, .. } = &mut **tls;
                 send(session, unsent, &mut TrySocket(socket), bytes)
             }
-            Self::Tunnel { tunnel, .. } => as_result(tunnel.write(None, &[bytes])),
             Self::Sidecar(link) => link.try_write(std::iter::once(bytes)),
         }
     }
@@ -244,10 +232,8 @@ impl ClientStream {
 
     /// Shuts down the sending side. The peer may continue to send.
     pub(crate) fn shutdown_write(&mut self) {
-        match self {
-            Self::Tls(tls) => tls.send_close_notify(),
-            Self::Tunnel { tunnel, .. } => tunnel.finish(),
-            Self::Plain(_) | Self::Sidecar(_) => {}
+        if let Self::Tls(tls) = self {
+            tls.send_close_notify();
         }
         // This fails only if the peer has disconnected, which is detected elsewhere.
         let _ = self.socket().map(|socket| SockRef::from(socket).shutdown(Shutdown::Write));
@@ -264,22 +250,6 @@ impl ClientStream {
                 Ok(_) | Err(_) => {}
             }
         }
-    }
-}
-
-impl Socket for ClientStream {
-    fn poll_read(&mut self, cx: &mut Context<'_>, into: &mut Vec<u8>) -> Poll<io::Result<usize>> {
-        self.poll_read_buf(cx, into)
-    }
-
-    fn poll_write_all(&mut self, cx: &mut Context<'_>, output: &mut Vec<u8>) -> Poll<io::Result<()>> {
-        while !output.is_empty() {
-            match ready!(self.poll_write(cx, output))? {
-                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                count => drop(output.drain(..count)),
-            }
-        }
-        Poll::Ready(Ok(()))
     }
 }
 
@@ -305,17 +275,6 @@ impl TlsStream {
 impl Drop for TlsStream {
     fn drop(&mut self) {
         self.send_close_notify();
-    }
-}
-
-fn read_tunnel(tunnel: &Tunnel, waker: Option<&Waker>, into: &mut Vec<u8>) -> Poll<io::Result<usize>> {
-    tunnel.read(waker, into.spare_capacity_mut().len().max(1), |bytes| into.write(bytes))
-}
-
-fn as_result<T>(polled: Poll<io::Result<T>>) -> io::Result<T> {
-    match polled {
-        Poll::Ready(outcome) => outcome,
-        Poll::Pending => Err(io::ErrorKind::WouldBlock.into()),
     }
 }
 
@@ -423,25 +382,34 @@ struct PollSocket<'a, 'b> {
     cx: &'a mut Context<'b>,
 }
 
+impl PollSocket<'_, '_> {
+    fn to_result<T>(polled: Poll<io::Result<T>>) -> io::Result<T> {
+        match polled {
+            Poll::Ready(outcome) => outcome,
+            Poll::Pending => Err(io::ErrorKind::WouldBlock.into()),
+        }
+    }
+}
+
 impl Read for PollSocket<'_, '_> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         let mut room = ReadBuf::new(into);
         let read = tokio::io::AsyncRead::poll_read(Pin::new(&mut *self.socket), self.cx, &mut room);
-        as_result(read)?;
+        Self::to_result(read)?;
         Ok(room.filled().len())
     }
 }
 
 impl Write for PollSocket<'_, '_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        as_result(Pin::new(&mut *self.socket).poll_write(self.cx, bytes))
+        Self::to_result(Pin::new(&mut *self.socket).poll_write(self.cx, bytes))
     }
 
     fn write_vectored(&mut self, parts: &[io::IoSlice<'_>]) -> io::Result<usize> {
         match parts {
             // `writev` takes a slower path through the kernel than `send`.
             [record] => self.write(record),
-            _ => as_result(Pin::new(&mut *self.socket).poll_write_vectored(self.cx, parts)),
+            _ => Self::to_result(Pin::new(&mut *self.socket).poll_write_vectored(self.cx, parts)),
         }
     }
 

@@ -326,7 +326,7 @@ impl Sidecar {
         let mut returning = pin!(self.link.hand_over(ticket, unexecuted, can_queue));
         let counted = poll_fn(|cx| {
             let polled = returning.as_mut().poll(cx);
-            count_as_client_memory(&self.thread, &self.client, self.link.held_bytes());
+            count_as_client_memory(&self.thread, &self.link, &self.client);
             polled
         });
         let is_returned = tokio::select! {
@@ -425,9 +425,9 @@ pub(crate) fn promise_receipts_if_kept(thread: &Thread, link: &Link) {
     }
 }
 
-/// Counts the buffers of a link or a trunk as all of its client's memory, while no connection does.
-pub(crate) fn count_as_client_memory(thread: &Thread, client: &Client, bytes: usize) {
-    client.record_memory(MemoryUsage { total: bytes, ..MemoryUsage::default() });
+/// Counts a link's buffers as all of its client's memory, while no connection does.
+pub(crate) fn count_as_client_memory(thread: &Thread, link: &Link, client: &Client) {
+    client.record_memory(MemoryUsage { total: link.held_bytes(), ..MemoryUsage::default() });
     thread.shared.registry.enforce_memory_limit(thread.limits().memory_bytes_max);
 }
 

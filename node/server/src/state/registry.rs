@@ -4,7 +4,6 @@
 //! registry also sums the memory that clients hold, and chooses which clients to close when the sum is too large.
 
 mod listing;
-mod trunks;
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -101,10 +100,6 @@ impl Registry {
     /// `maxclients` on the other member, so it is exempt here, for up to `forwarded_max` connections.
     pub(crate) fn mark_forwarded(&self, client: &Client, origin: SocketAddr, forwarded_max: usize) {
         client.addr.set_origin(origin);
-        self.exempt(client, forwarded_max);
-    }
-
-    fn exempt(&self, client: &Client, forwarded_max: usize) {
         let is_possible = self.forwarded.load(Ordering::Relaxed) < forwarded_max;
         if is_possible && !client.is_limit_exempt.swap(true, Ordering::Relaxed) {
             self.forwarded.fetch_add(1, Ordering::Relaxed);
@@ -140,7 +135,7 @@ impl Registry {
             .filter(|client| client.can_be_evicted())
             .map(|client| (client.held_bytes(), client))
             .collect();
-        largest.sort_unstable_by_key(|(bytes, client)| (bytes.saturating_sub(client.tolerated_bytes()), client.id));
+        largest.sort_unstable_by_key(|(bytes, client)| (*bytes, client.id));
         while let Some((bytes, client)) = largest.pop()
             && !is_enough()
         {
@@ -165,14 +160,9 @@ impl Registry {
         self.clients.lock().get(&id).cloned()
     }
 
-    /// All clients but trunks, in the order in which they connected.
+    /// All clients, in the order in which they connected.
     pub(crate) fn all(&self) -> Vec<Arc<Client>> {
-        self.clients.lock().values().filter(|client| !client.is_trunk.load(Ordering::Relaxed)).cloned().collect()
-    }
-
-    /// Closes the clients and trunks of a port.
-    pub(crate) fn close_all_at(&self, port: u16) {
-        self.clients.lock().values().filter(|client| client.laddr.port() == port).for_each(|it| it.request_close());
+        self.clients.lock().values().cloned().collect()
     }
 
     pub(crate) fn totals(&self) -> ClientTotals {
@@ -286,8 +276,6 @@ pub(crate) struct Client {
     pub(crate) is_unlisted: AtomicBool,
     /// The client has a sidecar, at this member or at the one that forwards its requests.
     pub(crate) has_sidecar: AtomicBool,
-    /// The connection only carries those of a sidecar's clients.
-    is_trunk: AtomicBool,
     /// The slots of the node at which a cluster client has reached its sidecar. It is told only about their keys.
     pub(crate) node_slots: OnceLock<SlotRange>,
     /// The client's sidecar can move it to another member, so a retired member need not close its connection.
@@ -417,7 +405,6 @@ impl Client {
             at_proxy_port: AtomicBool::new(false),
             is_unlisted: AtomicBool::new(false),
             has_sidecar: AtomicBool::new(false),
-            is_trunk: AtomicBool::new(false),
             node_slots: OnceLock::new(),
             can_move: AtomicBool::new(false),
             is_limit_exempt: AtomicBool::new(false),

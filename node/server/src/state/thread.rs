@@ -21,8 +21,6 @@ use super::wake::Waiters;
 
 #[derive(Debug)]
 pub(crate) struct Thread {
-    /// The first serving thread has 0.
-    pub(crate) number: usize,
     pub(crate) shared: Arc<Shared>,
     pub(crate) config: Arc<ServeConfig>,
     pub(crate) cached_limits: CachedLimits,
