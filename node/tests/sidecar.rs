@@ -133,6 +133,9 @@ fn a_session_is_answered_beside_one_that_reads_nothing_and_one_that_writes_100_m
 fn it_stays_within_its_memory_limit_with_10_000_connections() {
     let files = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: files, maximum: files }).unwrap();
+    // A connection takes two files. A hard limit of 20,000 leaves room for 9,700.
+    let count = files.map_or(10_000, |files| (files / 2 - 300).min(10_000));
+    assert!(count >= 9_700, "raise the hard limit on open files to 20,000");
     let (_folder, node) = member("sidecar-memory");
     node.until_reply(&["CONFIG", "SET", "maxclients", "11000"], "+OK");
     let sidecar = Sidecar::start(node.ports[0], &[]);
@@ -140,11 +143,12 @@ fn it_stays_within_its_memory_limit_with_10_000_connections() {
     sidecar.connect().unwrap().set::<_, _, ()>("large", &value).unwrap();
     let connect = |_| {
         let mut connection = TcpStream::connect(("127.0.0.1", sidecar.port)).unwrap();
+        connection.set_read_timeout(Some(TIMEOUT)).unwrap();
         connection.write_all(b"PING\r\n").unwrap();
         connection.read_exact(&mut [0; 7]).unwrap();
         connection
     };
-    let mut connections = Vec::from_iter((0..10_000).map(connect));
+    let mut connections = Vec::from_iter((0..count).map(connect));
     let request = [b"*2\r\n$4\r\nECHO\r\n$8000\r\n", &value[..8_000], b"\r\nGET large\r\n"].concat();
     let expected = [b"$8000\r\n", &value[..8_000], b"\r\n$50000\r\n", &value, b"\r\n"].concat();
     connections.iter_mut().for_each(|connection| connection.write_all(&request).unwrap());
