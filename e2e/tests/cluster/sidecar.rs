@@ -18,11 +18,15 @@ const APPLICATION: &str = include_str!("sidecar/application.py");
 const TIMEOUT: Duration = Duration::from_secs(180);
 const NAME: &str = "sessions";
 const LABEL: &str = "ringmaster.dev/sidecar";
-/// Sends one inline request to the sidecar, and prints the start of the reply.
+/// Sends one inline request to the sidecar, at the Unix socket in a second argument if there is one, and prints the start
+/// of the reply.
 const ASK: &str = r"
 import socket, sys
-connection = socket.create_connection(('localhost', 6379), 10)
-connection.sendall(sys.argv[1].encode() + b'\r\n')
+request, *paths = sys.argv[1:]
+connection = socket.socket(socket.AF_UNIX if paths else socket.AF_INET)
+connection.settimeout(10)
+connection.connect(paths[0] if paths else ('localhost', 6379))
+connection.sendall(request.encode() + b'\r\n')
 print(connection.recv(4096).decode())
 ";
 
@@ -71,6 +75,10 @@ fn no_request_fails_in_a_crash_and_with_a_silent_node() {
                 node_tool(&fixture.settings.root, &["unpause", node]).await?;
             }
             let mut report = report?;
+            // `bench/run maintenance` reads this.
+            let failures = report["failures"].as_object().context("the report has no failures")?;
+            let failed: usize = failures.values().filter_map(Value::as_array).map(Vec::len).sum();
+            record(&fixture.settings, "ringmaster", &format!("{fault} behind a sidecar: failed requests"), failed)?;
             // After a crash, messages may be missed or repeated.
             for count in ["missing", "repeated"] {
                 report[count].as_object_mut().and_then(|counts| counts.remove("messages"));
@@ -89,12 +97,17 @@ fn a_job_with_the_sidecar_finishes_and_a_sharded_cluster_drains_without_it() {
         let mut pod = fixture.restricted_pod("application");
         // A sidecar that ignored SIGTERM would keep the pod for this long.
         (pod["restartPolicy"], pod["terminationGracePeriodSeconds"]) = (json!("Never"), json!(600));
-        pod["containers"][0]["command"] = json!(["/usr/bin/python3", "-c", ASK, "MSET a 1 b 2"]);
-        let spec = json!({ "template": { "spec": pod } });
-        apply_with_sidecar(json!({ "apiVersion": "batch/v1", "kind": "Job", "spec": spec }), &[]).await?;
-        kubectl(&["-n", NAMESPACE, "wait", "--for=condition=Complete", "job/application", "--timeout=120s"]).await?;
-        let output = kubectl(&["-n", NAMESPACE, "logs", "job/application", "-c", "application"]).await?;
-        ensure!(output.trim() == "+OK", "{output}");
+        for (options, paths) in [(&[][..], &[][..]), (&["--sockets-for=application"], &["/run/ringmaster/6379.sock"])] {
+            pod["containers"][0]["command"] = json!([&["/usr/bin/python3", "-c", ASK, "MSET a 1 b 2"], paths].concat());
+            let spec = json!({ "template": { "spec": pod } });
+            kubectl(&["-n", NAMESPACE, "delete", "--ignore-not-found", "--cascade=foreground", "job/application"])
+                .await?;
+            apply_with_sidecar(json!({ "apiVersion": "batch/v1", "kind": "Job", "spec": spec }), options).await?;
+            kubectl(&["-n", NAMESPACE, "wait", "--for=condition=Complete", "job/application", "--timeout=120s"])
+                .await?;
+            let output = kubectl(&["-n", NAMESPACE, "logs", "job/application", "-c", "application"]).await?;
+            ensure!(output.trim() == "+OK", "{options:?}: {output}");
+        }
         drain_primary(&fixture, &cache, "two shards without clients").await?;
         finish(&cache).await
     });
