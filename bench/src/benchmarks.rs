@@ -62,7 +62,7 @@ pub(crate) const BENCHMARKS: [Benchmark; 38] = [
     Benchmark { name: "lua", is_default: false, run: lua::run },
     Benchmark { name: "tls", is_default: false, run: tls::run },
     Benchmark { name: "sidecar", is_default: false, run: sidecar::run },
-    Benchmark { name: "trunks", is_default: false, run: one_address::trunks::run },
+    Benchmark { name: "connections", is_default: false, run: one_address::connections::run },
     Benchmark { name: "compression", is_default: false, run: compression::run },
     Benchmark { name: "serial-share", is_default: false, run: serial_share::run },
     Benchmark { name: "wakeups", is_default: false, run: wakeups::run },

@@ -1,4 +1,4 @@
-//! Drains and crashes beside Valkey, on kind. `e2e/run compare` measures them, and this module reads its figures.
+//! Drains and crashes beside Valkey, on kind. `e2e/run` measures them, and this module reads its figures.
 
 use std::fs;
 use std::process::Command;
@@ -22,9 +22,9 @@ struct Figure {
 
 pub(crate) fn run(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
     let mut compare = Command::new("e2e/run");
-    compare.arg("compare").env("PROFILE", "system").env("NODE", &bench.programs.node);
+    compare.args(["compare", "sidecar::no_request_fails"]).env("PROFILE", "system").env("NODE", &bench.programs.node);
     let status = compare.status().context("e2e/run: run this from the repository's root")?;
-    ensure!(status.success(), "e2e/run compare failed");
+    ensure!(status.success(), "e2e/run failed");
     measures(&fs::read_to_string(FIGURES).context(FIGURES)?)
 }
 

@@ -2,8 +2,8 @@
 //! ratio to a Valkey primary with its replica. `docs/benchmarks/one-address.md` has the method.
 
 mod cluster_client;
+pub(crate) mod connections;
 mod deployment;
-pub(crate) mod trunks;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::{Child, Command, Stdio};

@@ -17,7 +17,7 @@ use crate::{chart, readme};
 /// A table's name on its page, and the benchmarks that supply its rows.
 type Table = (&'static str, &'static [&'static str]);
 
-const PAGES: [(&str, &[Table]); 5] = [
+const PAGES: [(&str, &[Table]); 6] = [
     (
         "benchmarks/performance.md",
         &[
@@ -32,6 +32,7 @@ const PAGES: [(&str, &[Table]); 5] = [
         ],
     ),
     ("benchmarks/one-address.md", &[("one-address", &["one-address"])]),
+    ("benchmarks/features.md", &[("connections", &["connections"])]),
     ("benchmarks/stress.md", &[("expiry", &["expiry"]), ("abuse", &["abuse"])]),
     (
         "benchmarks/eviction.md",

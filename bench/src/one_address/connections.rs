@@ -1,5 +1,5 @@
-//! Measures what sharing trunks gains: the CPU time per request of a pair's members, and of their sidecar, by the number
-//! of busy connections. `docs/benchmarks/features.md` has the method.
+//! Measures the CPU time per request of a pair's members, and of their sidecar, by the number of busy connections.
+//! `docs/benchmarks/features.md` has the method.
 
 use std::cell::RefCell;
 use std::io::{Read as _, Write as _};
@@ -14,12 +14,15 @@ use crate::load::{Protocol, Request};
 use crate::results::{Comparison, Measure};
 use crate::servers::REPLY_TIMEOUT;
 
-const MEMBERS: Row = row("members", Topology::OneShard, Entry::Sidecar, None);
+pub(crate) const MEMBERS_NAME: &str = "members";
+pub(crate) const SIDECAR_NAME: &str = "sidecar";
+pub(crate) const BUSY_READS_NAME: &str = "GET, 50 connections";
+const MEMBERS: Row = row(MEMBERS_NAME, Topology::OneShard, Entry::Sidecar, None);
 const BEFORE: Row = row("members, before", Topology::OneShardBefore, Entry::Sidecar, None);
 const LOADS: [Column; 12] = [
     column("GET, 1 connection", Request::Get, 1, 1, 64),
     column("GET, 8 connections", Request::Get, 8, 1, 64),
-    column("GET, 50 connections", Request::Get, 50, 1, 64),
+    column(BUSY_READS_NAME, Request::Get, 50, 1, 64),
     column("GET, 200 connections", Request::Get, 200, 1, 64),
     column("SET, 1 connection", Request::Set, 1, 1, 64),
     column("SET, 8 connections", Request::Set, 8, 1, 64),
@@ -82,7 +85,7 @@ fn measure<F: FnMut() -> anyhow::Result<u64>>(
         costs.record(row.name, per(deployment.cpu_ns()? - members_ns, count) / 1e3);
         if row.entry == Entry::Sidecar {
             let cost = per(deployment.sidecar_cpu_ns()? - sidecar_ns, count) / 1e3;
-            costs.record(&row.name.replace("members", "sidecar"), cost);
+            costs.record(&row.name.replace(MEMBERS_NAME, SIDECAR_NAME), cost);
         }
     }
     Ok(costs)
