@@ -32,7 +32,7 @@ const PAGES: [(&str, &[Table]); 6] = [
         ],
     ),
     ("benchmarks/one-address.md", &[("one-address", &["one-address"])]),
-    ("benchmarks/features.md", &[("connections", &["connections"])]),
+    ("benchmarks/features.md", &[("connections", &["connections"]), ("sidecar", &["sidecar"])]),
     ("benchmarks/stress.md", &[("expiry", &["expiry"]), ("abuse", &["abuse"])]),
     (
         "benchmarks/eviction.md",

@@ -1,9 +1,11 @@
-//! Compares the sidecar with HAProxy in TCP mode: memory with idle connections, and CPU time per request in
-//! microseconds, at the relay and at the member behind it. Both relays have one thread, and lead to the same member.
+//! Compares the sidecar, at its port and at its Unix socket, with HAProxy in TCP mode: memory with idle connections, and
+//! CPU time per request in microseconds, at the relay and at the member behind it. All relays have one thread, and lead to
+//! the same member.
 
 use std::fs;
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
+use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::Context as _;
@@ -23,18 +25,24 @@ const IDLE_CONNECTIONS: usize = 1_000;
 /// The bytes of a value, and the pipeline depth.
 const SHAPES: [(usize, usize); 3] = [(100, 1), (100, 16), (100_000, 1)];
 const SIDECAR: &str = "sidecar";
+const AT_SOCKET: &str = "sidecar, Unix socket";
 const HAPROXY: &str = "HAProxy";
 
 struct Relay {
     name: &'static str,
     port: u16,
+    /// The load uses this instead of the port.
+    socket: Option<PathBuf>,
     process: KillOnDrop,
 }
 
 pub(crate) fn run(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
     let member = bench.programs.start(Kind::Ringmaster, SMALL_CACHE)?;
-    let relays = [start_sidecar(bench.programs, member.port)?, start_haproxy(bench.programs, member.port)?];
+    let mut relays =
+        vec![start_sidecar(bench.programs, SIDECAR, member.port)?, start_haproxy(bench.programs, member.port)?];
     let mut measures = Vec::from(idle_memory(&relays)?);
+    let sidecar = start_sidecar(bench.programs, AT_SOCKET, member.port)?;
+    relays.push(Relay { socket: Some(bench.programs.folder.join(format!("{}.sock", sidecar.port))), ..sidecar });
     for (value_bytes, depth) in SHAPES {
         for request in [Request::Get, Request::Set] {
             let row = format!("{} of {value_bytes} bytes, P={depth}", request.name());
@@ -45,7 +53,11 @@ pub(crate) fn run(bench: &Bench<'_>) -> anyhow::Result<Vec<Measure>> {
             fill(bench, &member, load)?;
             let [mut at_relay, mut at_member] = ["relay", "member"].map(|at| comparison(format!("{row}, at the {at}")));
             for (_, relay) in interleave(&relays, bench.rounds(ROUNDS)) {
-                let mut steady = SteadyLoad::start(bench, &member, &mut endless(bench, relay.port, load, depth))?;
+                let mut command = endless(bench, relay.port, load, depth);
+                if let Some(socket) = &relay.socket {
+                    command.arg("-s").arg(socket);
+                }
+                let mut steady = SteadyLoad::start(bench, &member, &mut command)?;
                 let read_ns = || Ok([cpu_ns(relay.process.id())?, cpu_ns(member.pid)?]);
                 let [relay_us, member_us] = steady.costs_us(bench.duration, read_ns)?;
                 at_relay.record(relay.name, relay_us);
@@ -83,11 +95,11 @@ fn comparison(name: String) -> Measure {
     Measure { compared: Comparison::Pair(SIDECAR.to_owned(), HAPROXY.to_owned()), ..Measure::new(name) }
 }
 
-fn start_sidecar(programs: &Programs, member_port: u16) -> anyhow::Result<Relay> {
+fn start_sidecar(programs: &Programs, name: &'static str, member_port: u16) -> anyhow::Result<Relay> {
     let port = free_port();
     let mut command = Command::new(&programs.node);
     command.args(["sidecar", "--http-port=0", "--log=warn", &format!("{port}=127.0.0.1:{member_port}")]);
-    start_relay(programs, SIDECAR, port, &mut command)
+    start_relay(programs, name, port, command.arg("--sockets").arg(&programs.folder))
 }
 
 fn start_haproxy(programs: &Programs, member_port: u16) -> anyhow::Result<Relay> {
@@ -104,5 +116,5 @@ fn start_haproxy(programs: &Programs, member_port: u16) -> anyhow::Result<Relay>
 fn start_relay(programs: &Programs, name: &'static str, port: u16, command: &mut Command) -> anyhow::Result<Relay> {
     let process = spawn(command, &programs.folder.join(format!("{name}.log")))?;
     retry(|| connect(port)).with_context(|| format!("{name} does not serve"))?;
-    Ok(Relay { name, port, process })
+    Ok(Relay { name, port, socket: None, process })
 }
